@@ -30,8 +30,11 @@ pub mod session;
 mod step;
 pub mod tracking;
 pub mod v2;
+mod view_reads;
+mod views;
 
 pub use key::Root;
 pub use outage::{Cause, Outage};
 pub use primitives::{Change, Changes, EXPIRY_GRACE_MS, Failure, Primitives, TimeLeft};
 pub use refusal::{Error, Reason, Refusal};
+pub use views::Views;

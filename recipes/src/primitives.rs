@@ -9,6 +9,7 @@ use tenure_proto::mvccpb::{Event, KeyValue};
 
 use crate::key::derived_lease;
 use crate::outage::{Cause, Outage};
+use crate::views::Views;
 
 /// The lease id of a key that never expires.
 pub(crate) const NO_LEASE: i64 = 0;
@@ -115,6 +116,11 @@ pub trait Primitives: Clone + Send + Sync + 'static {
     /// Returns a number that changes when the store is restored from a backup, or 0 if it has none.
     fn cluster_id(&self) -> u64 {
         0
+    }
+
+    /// Returns the views that this store's readers share. Without them, each loads its own.
+    fn views(&self) -> Option<&Views> {
+        None
     }
 
     /// Returns whether every process that writes the registry preserves persistent drains and the

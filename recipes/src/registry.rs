@@ -58,6 +58,7 @@ pub use hosts::{HostIndex, host_names, normalize_host};
 pub(crate) use instance::FAILURES_KEPT;
 pub use instance::StoredInstance;
 pub(crate) use instance::is_starting;
+pub use lookup::ServiceView;
 pub use mirror::{Delta, InstanceChange, Mirror};
 pub use policy::Policy as EffectivePolicy;
 pub use projection::prefix as projection_prefix;

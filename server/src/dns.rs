@@ -13,6 +13,8 @@
 //! | `catalog`   | finds names regardless of case, and names below a name      |
 //! | `patroni`   | reads the keys of Patroni clusters                          |
 //! | `target`    | turns instances and leaders into addresses and TXT strings  |
+//! | `targets`   | orders the targets of a name, and selects those of a client |
+//! | `service`   | keeps the targets of a service for each tag and endpoint    |
 //! | `hosts`     | resolves the host names of targets                          |
 //! | `answers`   | chooses records and their order                             |
 //! | `cache`     | shares lookups between queries                              |
@@ -27,7 +29,9 @@ mod message;
 mod names;
 mod patroni;
 mod server;
+mod service;
 mod target;
+mod targets;
 mod udp;
 
 use std::net::IpAddr;
@@ -49,13 +53,15 @@ use crate::process::readiness::Readiness;
 use crate::raft::{Leadership, View};
 use crate::runtime::clock::Clock;
 use crate::runtime::ids::Rng;
+use crate::runtime::offload;
 use directory::Directory;
 use hosts::Hosts;
 pub use listener::DnsListener;
 use message::{Request, Response, Transport};
 use names::Subject;
 pub use server::DnsServer;
-use target::{Host, Target, Targets};
+use target::{Host, Target};
+use targets::Targets;
 
 /// Time that clients may cache an answer about a service, in seconds.
 const SERVICE_TTL_S: u32 = 5;
@@ -176,21 +182,40 @@ impl Dns {
             }
             Subject::Backend { labels, endpoint } => {
                 let found = self.directory.service(&labels, endpoint.as_deref()).await?;
-                found.filter(|targets| !targets.list.is_empty())
+                found.filter(|targets| !targets.is_empty())
             }
             Subject::Leader(labels) => self.directory.leader(&labels).await?,
             Subject::Intermediate => Some(Targets::none()),
             Subject::Unknown => None,
         };
-        let Some(mut targets) = found else { return Ok(Response::empty(ResponseCode::NXDomain)) };
-
-        if matches!(request.kind(), RecordType::A | RecordType::AAAA | RecordType::CNAME | RecordType::SRV) {
-            self.hosts.resolve(&mut targets.list, client).await;
+        match found {
+            Some(targets) => Ok(self.answer_with(request, &targets, client).await),
+            None => Ok(Response::empty(ResponseCode::NXDomain)),
         }
+    }
 
+    /// Returns the records of the client's share of `targets`. Examines only as many as fill a
+    /// response, and more if they are duplicates or host names without a suitable address.
+    async fn answer_with(&self, request: &Request, targets: &Targets, client: IpAddr) -> Response {
+        let kind = request.kind();
+        let since_ms = self.clock.now_ms();
         // Seed a local RNG, to avoid holding the shared RNG's lock during a long shuffle.
         let mut rng = Rng::seeded(self.rng.lock().next_u64());
-        Ok(answers::choose(request, targets, &self.settings.domain, client, &mut rng))
+
+        let mut count = request.records_beyond_limit();
+        loop {
+            let mut window = targets.window(kind, client, count);
+            offload::charge(window.len()).await;
+            if matches!(kind, RecordType::A | RecordType::AAAA | RecordType::CNAME | RecordType::SRV) {
+                self.hosts.resolve(&mut window, client, since_ms).await;
+            }
+
+            let response = answers::choose(request, targets, &window, &self.settings.domain, &mut rng);
+            if response.is_truncated || window.len() < count {
+                return response;
+            }
+            count *= 8;
+        }
     }
 
     /// Returns the SOA, NS or TXT record of the domain itself.

@@ -1,8 +1,10 @@
 //! Describes many locks: in pages, or as an overview that follows every change. The overview is
 //! computed from keys and events only, so tests can compare it with inspections.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+use std::ops::Bound;
 
+use rpds::{RedBlackTreeMapSync as Map, RedBlackTreeSetSync as Set};
 use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::mvccpb::event::EventType;
@@ -20,21 +22,22 @@ const DEFAULT_PAGE: i64 = 100;
 /// Number of keys read at once for the initial state.
 const KEYS_PER_READ: i64 = 1_000;
 
-/// State of all locks below a root, or of some of them, built from keys and events.
+/// State of all locks below a root, or of some of them, built from keys and events. A clone shares
+/// all that does not change.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Overview {
-    locks: BTreeMap<String, Lock>,
+    locks: Map<String, Lock>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Lock {
     record: Option<LockRecord>,
     /// Ordered by token, as in a summary.
-    holders: BTreeMap<(i64, Owner, bool), LockHolder>,
+    holders: Map<(i64, Owner, bool), LockHolder>,
     /// The token of each holder key, which the event of its deletion lacks.
-    tokens: BTreeMap<(Owner, bool), i64>,
-    revoked: BTreeMap<Owner, LockHolder>,
-    waiters: BTreeSet<Vec<u8>>,
+    tokens: Map<(Owner, bool), i64>,
+    revoked: Map<Owner, LockHolder>,
+    waiters: Set<Vec<u8>>,
 }
 
 /// Lists the locks whose names start with `prefix`, after the name `after`. Also returns whether
@@ -89,7 +92,16 @@ impl Overview {
     pub async fn begin<P: Primitives>(
         primitives: &P,
         root: &Root,
+        range: (Vec<u8>, Vec<u8>),
+    ) -> Result<(Overview, i64), Failure> {
+        Overview::load(primitives, root, range, Freshness::Linearizable).await
+    }
+
+    pub(super) async fn load<P: Primitives>(
+        primitives: &P,
+        root: &Root,
         (from, to): (Vec<u8>, Vec<u8>),
+        freshness: Freshness,
     ) -> Result<(Overview, i64), Failure> {
         let mut overview = Overview::default();
         let mut key = from;
@@ -101,6 +113,7 @@ impl Overview {
                 range_end: to.clone().into(),
                 limit: KEYS_PER_READ,
                 revision,
+                serializable: freshness == Freshness::Serializable,
                 ..RangeRequest::default()
             };
             let response = primitives.range(range).await?;
@@ -139,11 +152,27 @@ impl Overview {
         self.locks.keys().map(String::as_str)
     }
 
+    /// Returns the names that follow `name`, in order.
+    pub(super) fn names_after(&self, name: String) -> impl Iterator<Item = &str> {
+        self.locks.range((Bound::Excluded(name), Bound::Unbounded)).map(|(name, _)| name.as_str())
+    }
+
+    /// Returns the names of the locks whose summaries a change may have altered, given the overview
+    /// before it.
+    pub(super) fn affected(&self, root: &Root, change: &Change) -> BTreeSet<String> {
+        let names = change.events.iter().filter_map(|event| {
+            let (name, part) = part(root, &event.kv.as_ref()?.key)?;
+            let is_known = event.r#type() == EventType::Put || self.locks.contains_key(&name);
+            (is_known && affects_summary(&part)).then_some(name)
+        });
+        names.collect()
+    }
+
     /// Returns a lock's current state; a lock without keys is free.
     pub fn summary(&self, name: &str) -> LockSummary {
         let Some(lock) = self.locks.get(name) else { return base_summary(name, &LockRecord::default()) };
         let mut summary = base_summary(name, lock.record.as_ref().unwrap_or(&LockRecord::default()));
-        summary.waiter_count = lock.waiters.len() as i64;
+        summary.waiter_count = lock.waiters.size() as i64;
 
         summary.holders = lock.holders.values().take(SUMMARY_HOLDERS_MAX).cloned().collect();
         summary.revoked = lock.revoked.values().take(SUMMARY_HOLDERS_MAX).cloned().collect();
@@ -153,27 +182,27 @@ impl Overview {
     /// Applies a written key. Returns the lock's name if the key is part of its summary.
     fn put(&mut self, root: &Root, kv: &KeyValue) -> Result<Option<String>, Failure> {
         let Some((name, part)) = part(root, &kv.key) else { return Ok(None) };
-        let affects_summary =
-            matches!(part, Part::State | Part::Holder { .. } | Part::Revoked(_) | Part::Queued { .. });
-        if !affects_summary {
+        if !affects_summary(&part) {
             return Ok(None);
         }
 
-        let lock = self.locks.entry(name.clone()).or_default();
+        let mut lock = self.locks.get(&name).cloned().unwrap_or_default();
         match part {
             Part::State => lock.record = Some(decode(kv)?),
             Part::Revoked(owner) => {
-                lock.revoked.insert(owner, decode(kv)?);
+                lock.revoked.insert_mut(owner, decode(kv)?);
             }
             Part::Holder { owner, upgraded } => {
-                lock.holders.insert((kv.create_revision, owner.clone(), upgraded), decode_holder(root, kv)?);
-                lock.tokens.insert((owner, upgraded), kv.create_revision);
+                lock.holders
+                    .insert_mut((kv.create_revision, owner.clone(), upgraded), decode_holder(root, kv)?);
+                lock.tokens.insert_mut((owner, upgraded), kv.create_revision);
             }
             Part::Queued { .. } => {
-                lock.waiters.insert(kv.key.to_vec());
+                lock.waiters.insert_mut(kv.key.to_vec());
             }
             Part::Mark(_) | Part::Place(_) | Part::Broken(_) | Part::Delay | Part::Policy => {}
         }
+        self.locks.insert_mut(name.clone(), lock);
         Ok(Some(name))
     }
 
@@ -185,22 +214,28 @@ impl Overview {
         match part {
             Part::State => lock.record = None,
             Part::Revoked(owner) => {
-                lock.revoked.remove(&owner);
+                lock.revoked.remove_mut(&owner);
             }
             Part::Holder { owner, upgraded } => {
-                if let Some(((owner, _), token)) = lock.tokens.remove_entry(&(owner, upgraded)) {
-                    lock.holders.remove(&(token, owner, upgraded));
+                let holder = (owner, upgraded);
+                if let Some(token) = lock.tokens.get(&holder).copied() {
+                    lock.tokens.remove_mut(&holder);
+                    lock.holders.remove_mut(&(token, holder.0, upgraded));
                 }
             }
             Part::Queued { .. } => {
-                lock.waiters.remove(key);
+                lock.waiters.remove_mut(key);
             }
             Part::Mark(_) | Part::Place(_) | Part::Broken(_) | Part::Delay | Part::Policy => return None,
         }
 
         if *lock == Lock::default() {
-            self.locks.remove(&name);
+            self.locks.remove_mut(&name);
         }
         Some(name)
     }
+}
+
+fn affects_summary(part: &Part) -> bool {
+    matches!(part, Part::State | Part::Holder { .. } | Part::Revoked(_) | Part::Queued { .. })
 }

@@ -1,6 +1,8 @@
 //! Streams the state of many locks: all current ones first, then each lock that changes, after
 //! every revision. If history is lost, the stream starts again and says so.
 
+use std::sync::Arc;
+
 use tenure_proto::tenure::v1::LockSummary;
 
 use super::inspect_many::Overview;
@@ -8,7 +10,10 @@ use super::keys::KIND;
 use crate::check;
 use crate::key::{Root, end_of_prefix};
 use crate::primitives::{Changes, Failure, Primitives};
+use crate::reads::Freshness;
 use crate::refusal::Error;
+use crate::view_reads::{LATEST, ViewRead};
+use crate::views::View;
 
 /// Maximum number of locks per message of the initial state.
 const LOCKS_PER_MESSAGE: usize = 500;
@@ -17,12 +22,10 @@ pub struct LocksWatch<P: Primitives> {
     primitives: P,
     root: Root,
     range: (Vec<u8>, Vec<u8>),
-    view: Option<(Overview, P::Changes)>,
-    /// Initial state still to be sent, in reverse order.
-    initial: Vec<LockSummary>,
-    complete: bool,
+    view: Option<(Arc<View<Overview>>, P::Changes)>,
+    /// The name after which the initial state continues, or `None` once that is complete.
+    cursor: Option<String>,
     reset: bool,
-    revision: i64,
 }
 
 /// One message of the stream.
@@ -53,17 +56,7 @@ pub fn watch<P: Primitives>(
 
     let primitives = primitives.clone();
     let root = root.clone();
-    Ok(LocksWatch {
-        primitives,
-        root,
-        range,
-        view: None,
-        initial: Vec::new(),
-        // No initial state is pending until `start` has read it.
-        complete: true,
-        reset: false,
-        revision: 0,
-    })
+    Ok(LocksWatch { primitives, root, range, view: None, cursor: None, reset: false })
 }
 
 impl<P: Primitives> LocksWatch<P> {
@@ -71,25 +64,35 @@ impl<P: Primitives> LocksWatch<P> {
     /// `reset` set in the first batch.
     pub async fn next(&mut self) -> Result<LockUpdate, Failure> {
         loop {
-            // Send the initial state first, in batches.
-            if !self.complete {
-                // `initial` is in reverse order, so the next batch is at its end.
-                let remaining = self.initial.len().saturating_sub(LOCKS_PER_MESSAGE);
-                let locks = self.initial.split_off(remaining).into_iter().rev().collect();
-                self.complete = self.initial.is_empty();
-                let reset = std::mem::take(&mut self.reset);
-                return Ok(LockUpdate { locks, complete: self.complete, reset, revision: self.revision });
-            }
-
-            let Some((overview, changes)) = &mut self.view else {
+            let Some((view, changes)) = &mut self.view else {
                 self.start().await?;
                 continue;
             };
+
+            // Send the initial state first, in batches.
+            if let Some(cursor) = self.cursor.take() {
+                let mut names = view.state.names_after(cursor);
+                let locks: Vec<_> =
+                    names.by_ref().take(LOCKS_PER_MESSAGE).map(|name| view.state.summary(name)).collect();
+                self.cursor = names.next().and(locks.last()).map(|last| last.name.clone());
+
+                let reset = std::mem::take(&mut self.reset);
+                return Ok(LockUpdate {
+                    locks,
+                    complete: self.cursor.is_none(),
+                    reset,
+                    revision: view.revision,
+                });
+            }
+
             match changes.next().await {
                 Ok(change) => {
-                    let names = overview.follow(&self.root, &change)?;
+                    let names = view.state.affected(&self.root, &change);
+                    *view = view.advance(change.revision, |overview| {
+                        overview.follow(&self.root, &change).map(drop)
+                    })?;
                     if !names.is_empty() {
-                        let locks = names.iter().map(|name| overview.summary(name)).collect();
+                        let locks = names.iter().map(|name| view.state.summary(name)).collect();
                         return Ok(LockUpdate { locks, revision: change.revision, ..LockUpdate::default() });
                     }
                 }
@@ -102,17 +105,17 @@ impl<P: Primitives> LocksWatch<P> {
         }
     }
 
-    /// Reads and queues the initial state, and watches the changes after it.
+    /// Reads the initial state, and watches the changes after it.
     async fn start(&mut self) -> Result<(), Failure> {
-        let (overview, revision) = Overview::begin(&self.primitives, &self.root, self.range.clone()).await?;
-        let (from, to) = self.range.clone();
-        let changes = self.primitives.watch(from, to, revision + 1).await?;
+        let (primitives, root, range) = (&self.primitives, &self.root, &self.range);
+        let read = ViewRead { primitives, range, revision: LATEST, freshness: Freshness::Linearizable };
+        let view =
+            read.run_in_turn(|freshness| Overview::load(primitives, root, range.clone(), freshness)).await?;
 
-        self.initial = overview.names().map(|name| overview.summary(name)).collect();
-        self.initial.reverse();
-        self.complete = false;
-        self.revision = revision;
-        self.view = Some((overview, changes));
+        let (from, to) = range.clone();
+        let changes = primitives.watch(from, to, view.revision + 1).await?;
+        self.view = Some((view, changes));
+        self.cursor = Some(String::new());
         Ok(())
     }
 }

@@ -1,21 +1,27 @@
 //! Follows services: a snapshot, then every change, and a reset if changes were missed.
 //! The caller pulls; nothing runs between calls.
 
-use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::sync::Arc;
 
+use prost::Message;
 use tenure_proto::tenure::v1::{Instance, InstanceSelector, WatchInstancesRequest};
 
 use super::Registry;
 use super::keys::Range;
-use super::mirror::{Delta, Mirror};
+use super::mirror::{Delta, Mirror, Place};
 use super::selector::selects;
 use super::validate;
 use crate::primitives::{Changes, Failure, Primitives};
 use crate::reads::Freshness;
 use crate::refusal::Error;
+use crate::view_reads::ViewRead;
+use crate::views::View;
 
-/// Number of instances per part of a snapshot, each some hundred bytes.
-const INSTANCES_PER_PART: usize = 500;
+/// Size at which a part of a snapshot is full, in bytes.
+const PART_BYTES: usize = 32 << 10;
+/// Maximum number of instances that are examined for one part.
+const EXAMINED_PER_PART: usize = 1_000;
 
 /// A message to a follower.
 #[derive(Clone, Debug, PartialEq)]
@@ -48,12 +54,13 @@ enum State<P: Primitives> {
         after: i64,
     },
     Snapshot {
-        parts: VecDeque<Vec<Instance>>,
-        mirror: Mirror,
+        view: Arc<View<Mirror>>,
+        /// The place after which the next part starts, or `None` after the last part.
+        cursor: Option<Place>,
     },
     Following {
+        view: Arc<View<Mirror>>,
         changes: P::Changes,
-        mirror: Mirror,
     },
 }
 
@@ -80,27 +87,35 @@ impl<P: Primitives> Follow<P> {
     pub async fn next(&mut self) -> Result<Update, Failure> {
         loop {
             match &mut self.state {
-                State::Begin { after } => {
-                    let after = *after;
-                    if let Some(reset) = self.begin(after).await? {
+                State::Begin { .. } => {
+                    if let Some(reset) = self.load().await? {
                         return Ok(reset);
                     }
                 }
-                State::Snapshot { parts, .. } => match parts.pop_front() {
-                    Some(part) => return Ok(Update::Part(part)),
+                State::Snapshot { .. } => match self.next_part() {
+                    Some(part) if part.is_empty() => {}
+                    Some(part) => {
+                        return Ok(Update::Part(part.into_iter().map(Arc::unwrap_or_clone).collect()));
+                    }
                     None => match self.start_watch().await {
                         Err(Failure::Compacted { at }) => return Ok(self.reset(at)),
                         result => result?,
                     },
                 },
-                State::Following { changes, mirror } => {
+                State::Following { view, changes } => {
                     if let Some(update) = self.pending.take() {
                         return Ok(update);
                     }
 
                     match changes.next().await {
                         Ok(change) => {
-                            let instance_changes = mirror.apply(&change);
+                            let Ok(next) = view.advance(change.revision, |mirror| {
+                                mirror.update(&change);
+                                Ok::<(), Infallible>(())
+                            });
+                            let instance_changes = view.state.differences(&next.state, &change);
+                            *view = next;
+
                             self.reported_revision = change.revision;
                             let delta = Delta::of(change.revision, instance_changes, &self.selector);
                             if !delta.is_empty() {
@@ -141,44 +156,70 @@ impl<P: Primitives> Follow<P> {
         self.request_progress();
     }
 
-    /// Loads the instances at revision `after`, or at the latest revision if `after` is 0. Returns
-    /// [`Update::Reset`] if the revision is not available. Otherwise enters the snapshot state and
-    /// returns `None`.
-    async fn begin(&mut self, after: i64) -> Result<Option<Update>, Failure> {
-        let loaded = self.registry.load(&self.range, after, Freshness::Linearizable).await;
-        let (mirror, revision) = match loaded {
-            Ok(loaded) => loaded,
+    /// Reads the instances from which the updates start, if that is due. Returns [`Update::Reset`] if
+    /// their revision is not available. [`Follow::next`] does this by itself.
+    pub async fn load(&mut self) -> Result<Option<Update>, Failure> {
+        let State::Begin { after } = self.state else { return Ok(None) };
+        let (registry, range) = (&self.registry, &self.range);
+
+        let read = ViewRead {
+            primitives: &registry.primitives,
+            range,
+            revision: after,
+            freshness: Freshness::Linearizable,
+        };
+        let loaded = read.run_in_turn(|freshness| registry.load(range, after, freshness)).await;
+        let view = match loaded {
+            Ok(view) => view,
             Err(Failure::Compacted { at }) if after != 0 => return Ok(Some(self.reset(at))),
             // The revision never existed here, for example after a restore from a backup.
             Err(Failure::Invalid(_)) if after != 0 => return Ok(Some(self.reset(0))),
             Err(failure) => return Err(failure),
         };
+        let revision = view.revision;
         self.reported_revision = revision;
 
         // A resuming client already has these instances, so send no snapshot parts.
         if after != 0 {
             // Keep a pending `End`, which remains if `start_watch` failed after a snapshot.
             self.pending.get_or_insert(Update::Resumed(revision));
-            self.state = State::Snapshot { parts: VecDeque::new(), mirror };
+            self.state = State::Snapshot { view, cursor: None };
             return Ok(None);
         }
 
         self.pending = Some(Update::End(revision));
-        let selected: Vec<Instance> =
-            mirror.instances().filter(|instance| selects(&self.selector, instance)).collect();
-        let parts = selected.chunks(INSTANCES_PER_PART).map(<[Instance]>::to_vec).collect();
-        self.state = State::Snapshot { parts, mirror };
+        self.state = State::Snapshot { view, cursor: Some(Place::default()) };
         Ok(None)
+    }
+
+    /// Takes the next part of a loaded snapshot without copying its instances, or returns `None` if
+    /// no part is due. A part may be empty. [`Follow::next`] returns the parts that are not taken.
+    pub fn next_part(&mut self) -> Option<Vec<Arc<Instance>>> {
+        let State::Snapshot { view, cursor } = &mut self.state else { return None };
+
+        let mut part = Vec::new();
+        let mut bytes = 0;
+        for (index, (place, instance)) in view.state.after(cursor.take()?).enumerate() {
+            if selects(&self.selector, instance) {
+                bytes += instance.encoded_len();
+                part.push(instance.clone());
+            }
+            if bytes >= PART_BYTES || index + 1 == EXAMINED_PER_PART {
+                *cursor = Some(place.clone());
+                break;
+            }
+        }
+        Some(part)
     }
 
     /// Switches from the snapshot to watching the changes after it.
     async fn start_watch(&mut self) -> Result<(), Failure> {
         // If the call fails or is cancelled, the next one loads the same revision again.
         let previous = std::mem::replace(&mut self.state, State::Begin { after: self.reported_revision });
-        if let State::Snapshot { mirror, .. } = previous {
+        if let State::Snapshot { view, .. } = previous {
             let (key, range_end) = self.range.clone();
             let changes = self.registry.primitives.watch(key, range_end, self.reported_revision + 1).await?;
-            self.state = State::Following { changes, mirror };
+            self.state = State::Following { view, changes };
         }
         Ok(())
     }

@@ -19,8 +19,7 @@ pub struct StoredInstance {
 impl StoredInstance {
     /// Decodes a record. Returns `None` if the value is malformed or has no registration.
     pub fn decode(mut kv: KeyValue) -> Option<StoredInstance> {
-        // Take the encoded value out of `kv` to save memory: a watcher keeps every instance of a
-        // service.
+        // Take the encoded value out of `kv` to save memory.
         let record = InstanceRecord::decode(std::mem::take(&mut kv.value)).ok()?;
         record.registration.as_ref()?;
         Some(StoredInstance { record, kv })

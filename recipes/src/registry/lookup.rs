@@ -1,5 +1,8 @@
 //! Reads services at one revision, selects instances, and lists services.
 
+use std::borrow::Cow;
+use std::sync::Arc;
+
 use tenure_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::service_range::Which;
@@ -11,7 +14,7 @@ use tenure_proto::tenure::v1::{
 use super::hosts::{HostIndex, host_names};
 use super::instance::StoredInstance;
 use super::keys::Range;
-use super::mirror::Mirror;
+use super::mirror::{Mirror, Place};
 use super::policy;
 use super::selector::selects;
 use super::validate;
@@ -19,14 +22,35 @@ use super::{Attempts, Registry, response_header};
 use crate::primitives::{Failure, Primitives};
 use crate::reads::Freshness;
 use crate::refusal::Error;
+pub(super) use crate::view_reads::LATEST;
+use crate::view_reads::ViewRead;
+use crate::views::View;
 
 /// Maximum number of keys per range request.
 pub(super) const KEYS_PER_READ: i64 = 2_000;
 const INSTANCES_MAX: u32 = 10_000;
 const DEFAULT_SERVICES_LIMIT: u32 = 100;
 
-/// The revision that selects the latest state in a range request.
-pub(super) const LATEST: i64 = 0;
+/// The instances of one service at one revision, shared with the member's other readers.
+#[derive(Clone)]
+pub struct ServiceView {
+    range: Range,
+    view: Arc<View<Mirror>>,
+}
+
+impl ServiceView {
+    /// Returns the routable instances, ordered by id.
+    pub fn routable(&self) -> impl Iterator<Item = &Instance> {
+        let instances = self.view.state.after(Place::default()).map(|(_, instance)| &**instance);
+        instances.filter(|instance| instance.routable)
+    }
+
+    /// Returns true only if the service has not changed in the store since it was read.
+    pub fn is_current(&self, primitives: &impl Primitives) -> bool {
+        let revision = self.view.revision;
+        primitives.views().is_some_and(|views| views.is_unchanged(&self.range, revision, revision))
+    }
+}
 
 /// The data that a scan reads.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -45,24 +69,30 @@ impl<P: Primitives> Registry<P> {
         let range = self.range_of(request.services.as_ref());
         // The default cursor precedes all instances, and its revision selects the latest state.
         let after = request.after.unwrap_or_default();
-        let (mirror, revision) = self.load(&range, after.revision, freshness).await?;
+        let view = self.view(&range, after.revision, freshness).await?;
+        let (mirror, revision) = (&view.state, view.revision);
 
-        let instances: Box<dyn Iterator<Item = Instance> + Send> = if request.detail {
-            Box::new(self.detail(request.services.as_ref(), &mirror, revision).await?.into_iter())
+        let instances: Box<dyn Iterator<Item = Cow<'_, Instance>> + Send> = if request.detail {
+            let mut all = self.detail(request.services.as_ref(), mirror, revision).await?;
+            all.retain(|instance| sort_key(instance) > (after.service.as_str(), after.id.as_str()));
+            Box::new(all.into_iter().map(Cow::Owned))
         } else {
-            Box::new(mirror.instances())
+            Box::new(mirror.after((after.service, after.id)).map(|(_, instance)| Cow::Borrowed(&**instance)))
         };
 
         let limit = if request.limit == 0 { INSTANCES_MAX } else { request.limit } as usize;
         let selector = request.selector.unwrap_or_default();
-        let cursor = (after.service.as_str(), after.id.as_str());
         // One extra instance shows whether there is another page.
         let mut selected = instances
-            .filter(|instance| sort_key(instance) > cursor && selects(&selector, instance))
+            .filter(|instance| selects(&selector, instance))
             .take(limit + 1)
+            .map(Cow::into_owned)
             .collect::<Vec<Instance>>();
 
         let has_more = selected.len() > limit;
+        if let Some(views) = self.primitives.views() {
+            views.keep(&view, has_more);
+        }
         selected.truncate(limit);
         let next = selected.last().filter(|_| has_more).map(|last| {
             let (service, id) = sort_key(last);
@@ -117,8 +147,14 @@ impl<P: Primitives> Registry<P> {
 
     /// Returns the routable instances of a service, from this member's state.
     pub async fn routable(&self, service: &str) -> Result<Vec<Instance>, Failure> {
-        let (mirror, _) = self.load(&self.keys.service(service), LATEST, Freshness::Serializable).await?;
-        Ok(mirror.instances().filter(|instance| instance.routable).collect())
+        Ok(self.service_view(service).await?.routable().cloned().collect())
+    }
+
+    /// Returns the instances of a service, from this member's state.
+    pub async fn service_view(&self, service: &str) -> Result<ServiceView, Failure> {
+        let range = self.keys.service(service);
+        let view = self.view(&range, LATEST, Freshness::Serializable).await?;
+        Ok(ServiceView { range, view })
     }
 
     /// Lists services by name, each with its counts.
@@ -145,8 +181,8 @@ impl<P: Primitives> Registry<P> {
         let mut services = Vec::with_capacity(response.kvs.len());
         for kv in &response.kvs {
             let Some(name) = self.keys.parse_policy_key(&kv.key) else { continue };
-            let (mirror, _) = self.load(&self.keys.service(&name), revision, Freshness::Linearizable).await?;
-            services.push(service_summary(name, kv, &mirror));
+            let view = self.view(&self.keys.service(&name), revision, Freshness::Linearizable).await?;
+            services.push(service_summary(name, kv, &view.state));
         }
         Ok(ListServicesResponse { header: response_header(revision), services, more: response.more })
     }
@@ -157,6 +193,17 @@ impl<P: Primitives> Registry<P> {
             Some(Which::Prefix(prefix)) => self.keys.services(prefix),
             None => self.keys.services(""),
         }
+    }
+
+    /// Returns the view of a range at the given revision or [`LATEST`].
+    async fn view(
+        &self,
+        range: &Range,
+        revision: i64,
+        freshness: Freshness,
+    ) -> Result<Arc<View<Mirror>>, Failure> {
+        let read = ViewRead { primitives: &self.primitives, range, revision, freshness };
+        read.run(|freshness| self.load(range, revision, freshness)).await
     }
 
     /// Reads the whole range at the given revision or [`LATEST`]. Also returns the revision read.
@@ -243,7 +290,7 @@ fn service_summary(name: String, policy_kv: &KeyValue, mirror: &Mirror) -> Servi
         name,
         ..Service::default()
     };
-    for instance in mirror.instances() {
+    for (_, instance) in mirror.after(Place::default()) {
         service.instances += 1;
         service.routable += u32::from(instance.routable);
         service.lost += u32::from(instance.health() == Health::Lost);

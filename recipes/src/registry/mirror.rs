@@ -2,95 +2,102 @@
 //! the same state.
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
 
 use prost::Message;
+use rpds::RedBlackTreeMapSync;
 use tenure_proto::mvccpb::event::EventType;
 use tenure_proto::mvccpb::{Event, KeyValue};
 use tenure_proto::tenure::v1::watch_instances_response::{self as reply, Removal, removal};
-use tenure_proto::tenure::v1::{Instance, InstanceSelector, Protection};
+use tenure_proto::tenure::v1::{Health, Instance, InstanceSelector, Protection};
 
 use super::instance::StoredInstance;
 use super::keys::{InstanceKey, Keys, ParsedKey, ServiceKey};
-use super::loss::Evidence;
 use super::selector::selects;
+use super::traffic;
 use crate::primitives::Change;
 
-/// Instances of one or more services at a revision.
+/// A service and an instance's id.
+pub(super) type Place = (String, String);
+
+/// Instances of one or more services at a revision. A clone shares all that does not change.
 #[derive(Clone, Debug)]
 pub struct Mirror {
     keys: Keys,
-    services: BTreeMap<String, BTreeMap<String, MirroredInstance>>,
-    protections: BTreeMap<String, Protection>,
+    entries: RedBlackTreeMapSync<Place, MirroredInstance>,
+    protections: RedBlackTreeMapSync<String, Protection>,
 }
 
 /// A record and whether its `alive` key exists. Both change independently.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default)]
 struct MirroredInstance {
-    stored: Option<StoredInstance>,
+    instance: Option<Arc<Instance>>,
     alive: bool,
-}
-
-impl MirroredInstance {
-    fn instance(&self) -> Option<Instance> {
-        self.stored.as_ref().map(|stored| stored.instance(self.alive))
-    }
 }
 
 /// Change of one instance in one revision.
 #[derive(Clone, Debug, PartialEq)]
-pub struct InstanceChange {
+pub struct InstanceChange<I = Instance> {
     pub service: String,
     pub id: String,
-    pub before: Option<Instance>,
-    pub after: Option<Instance>,
+    pub before: Option<I>,
+    pub after: Option<I>,
     /// It left a tombstone, so it was removed on purpose.
     pub deregistered: bool,
 }
 
 impl Mirror {
     pub(super) fn new(keys: Keys) -> Mirror {
-        Mirror { keys, services: BTreeMap::new(), protections: BTreeMap::new() }
+        Mirror {
+            keys,
+            entries: RedBlackTreeMapSync::new_sync(),
+            protections: RedBlackTreeMapSync::new_sync(),
+        }
     }
 
     /// Adds a key of the snapshot.
     pub fn load(&mut self, kv: KeyValue) {
-        self.put(kv);
+        self.set(kv, EventType::Put);
     }
 
-    /// Applies one revision and returns the instances whose visible state changed.
-    pub fn apply(&mut self, change: &Change) -> Vec<InstanceChange> {
-        let mut changes: BTreeMap<(String, String), InstanceChange> = BTreeMap::new();
+    /// Applies one revision.
+    pub(super) fn update(&mut self, change: &Change) {
+        for event in &change.events {
+            self.set(event.kv.clone().unwrap_or_default(), event.r#type());
+        }
+    }
+
+    /// Returns the instances whose visible state differs in `next`, which `change` has led to.
+    pub(super) fn differences(&self, next: &Mirror, change: &Change) -> Vec<InstanceChange<Arc<Instance>>> {
+        let mut touched: BTreeMap<Place, bool> = BTreeMap::new();
         for event in &change.events {
             let Some(kv) = &event.kv else { continue };
             if let Some(ParsedKey::Instance { service, kind, id }) = self.keys.parse(&kv.key) {
-                // The first event of an instance captures its state before this revision.
-                let instance_change = changes.entry((service.clone(), id.clone())).or_insert_with(|| {
-                    let before = self.instance(&service, &id);
-                    InstanceChange { service, id, before, after: None, deregistered: false }
-                });
-                instance_change.deregistered |= kind == InstanceKey::Tombstone && is_put(event);
-            }
-
-            if is_put(event) {
-                self.put(kv.clone());
-            } else {
-                self.delete(&kv.key);
+                *touched.entry((service, id)).or_default() |= kind == InstanceKey::Tombstone && is_put(event);
             }
         }
 
-        for instance_change in changes.values_mut() {
-            instance_change.after = self.instance(&instance_change.service, &instance_change.id);
-        }
-        changes.into_values().filter(|change| change.before != change.after).collect()
+        let changes = touched.into_iter().map(|(place, deregistered)| {
+            let [before, after] = [self, next].map(|mirror| mirror.entries.get(&place)?.instance.clone());
+            InstanceChange { service: place.0, id: place.1, before, after, deregistered }
+        });
+        changes.filter(|change| change.before != change.after).collect()
     }
 
     pub fn instance(&self, service: &str, id: &str) -> Option<Instance> {
-        self.services.get(service)?.get(id)?.instance()
+        self.entries.get(&(service.to_owned(), id.to_owned()))?.instance.as_deref().cloned()
     }
 
-    /// Returns the instances ordered by service and id.
+    /// Returns copies of the instances, ordered by service and id.
     pub fn instances(&self) -> impl Iterator<Item = Instance> {
-        self.services.values().flat_map(BTreeMap::values).filter_map(MirroredInstance::instance)
+        self.after(Place::default()).map(|(_, instance)| Instance::clone(instance))
+    }
+
+    /// Returns the instances that follow a place, ordered by service and id.
+    pub(super) fn after(&self, place: Place) -> impl Iterator<Item = (&Place, &Arc<Instance>)> {
+        let entries = self.entries.range((Bound::Excluded(place), Bound::Unbounded));
+        entries.filter_map(|(place, entry)| Some((place, entry.instance.as_ref()?)))
     }
 
     /// Returns a service's mass-loss protection if it is active.
@@ -101,66 +108,51 @@ impl Mirror {
     /// Returns a service's active protection with the current number of instances that are alive.
     pub(super) fn protection_status(&self, service: &str) -> Option<Protection> {
         let protection = self.protection(service)?;
-        let entries = self.services.get(service).into_iter().flat_map(BTreeMap::values);
-        let instances = entries.filter_map(|entry| Some((&entry.stored.as_ref()?.record, entry.alive)));
+        let own = self.after((service.to_owned(), String::new())).take_while(|(place, _)| place.0 == service);
+        let routable = own.map(|(_, instance)| instance).filter(|instance| instance.routable);
 
-        let evidence = Evidence::new(instances.filter(|(record, _)| !record.lost));
-        Some(Protection { alive: evidence.alive, ..*protection })
+        let receivers = traffic::shares(routable, |instance| instance.weight);
+        let alive = receivers.iter().map(|(_, instance)| u32::from(!instance.stale)).sum();
+        Some(Protection { alive, ..*protection })
     }
 
-    /// Mirrors a written record, `alive` key or protection. Other keys do not affect lookups.
-    fn put(&mut self, kv: KeyValue) {
+    /// Mirrors an event of a record, an `alive` key or a protection. Other keys do not affect lookups.
+    fn set(&mut self, kv: KeyValue, event: EventType) {
+        let exists = event == EventType::Put;
         match self.keys.parse(&kv.key) {
             Some(ParsedKey::Instance { service, kind: InstanceKey::Instance, id }) => {
-                self.entry(service, id).stored = StoredInstance::decode(kv);
+                let stored = exists.then(|| StoredInstance::decode(kv)).flatten();
+                self.change_entry((service, id), |entry| {
+                    entry.instance = stored.map(|stored| Arc::new(stored.instance(entry.alive)));
+                });
             }
             Some(ParsedKey::Instance { service, kind: InstanceKey::Alive, id }) => {
-                self.entry(service, id).alive = true
+                self.change_entry((service, id), |entry| {
+                    entry.alive = exists;
+                    if let Some(instance) = entry.instance.as_mut().map(Arc::make_mut) {
+                        instance.stale = !exists && instance.health() != Health::Lost;
+                    }
+                });
+            }
+            Some(ParsedKey::Service { service, kind: ServiceKey::Protection }) if exists => {
+                self.protections.insert_mut(service, Protection::decode(kv.value).unwrap_or_default());
             }
             Some(ParsedKey::Service { service, kind: ServiceKey::Protection }) => {
-                let protection = Protection::decode(kv.value).unwrap_or_default();
-                self.protections.insert(service, protection);
+                self.protections.remove_mut(&service);
             }
             Some(ParsedKey::Instance { .. } | ParsedKey::Service { .. }) | None => {}
         }
     }
 
-    /// Mirrors the deletion of a record, an `alive` key or a protection. Ignores other keys.
-    fn delete(&mut self, key: &[u8]) {
-        match self.keys.parse(key) {
-            Some(ParsedKey::Instance {
-                service,
-                kind: kind @ (InstanceKey::Instance | InstanceKey::Alive),
-                id,
-            }) => {
-                let entry = self.entry(service.clone(), id.clone());
-                if kind == InstanceKey::Instance {
-                    entry.stored = None;
-                } else {
-                    entry.alive = false;
-                }
-                // Drop the entry once both of its keys are gone.
-                if *entry == MirroredInstance::default() {
-                    self.remove(&service, &id);
-                }
-            }
-            Some(ParsedKey::Service { service, kind: ServiceKey::Protection }) => {
-                self.protections.remove(&service);
-            }
-            Some(ParsedKey::Instance { .. } | ParsedKey::Service { .. }) | None => {}
-        }
-    }
+    /// Changes an entry, and drops it once both of its keys are gone.
+    fn change_entry(&mut self, place: Place, change: impl FnOnce(&mut MirroredInstance)) {
+        let mut entry = self.entries.get(&place).cloned().unwrap_or_default();
+        change(&mut entry);
 
-    fn entry(&mut self, service: String, id: String) -> &mut MirroredInstance {
-        self.services.entry(service).or_default().entry(id).or_default()
-    }
-
-    fn remove(&mut self, service: &str, id: &str) {
-        if let Some(instances) = self.services.get_mut(service) {
-            instances.remove(id);
-            if instances.is_empty() {
-                self.services.remove(service);
-            }
+        if entry.alive || entry.instance.is_some() {
+            self.entries.insert_mut(place, entry);
+        } else {
+            self.entries.remove_mut(&place);
         }
     }
 }
@@ -170,23 +162,26 @@ impl Mirror {
 pub struct Delta {
     pub revision: i64,
     /// Changes, keyed by service and id.
-    entries: BTreeMap<(String, String), DeltaEntry>,
+    entries: BTreeMap<Place, DeltaEntry>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 enum DeltaEntry {
-    Upsert(Box<Instance>),
+    Upsert(Arc<Instance>),
     Removal(removal::Reason),
 }
 
 impl Delta {
     /// Returns the changes that concern a consumer with this selector.
-    pub fn of(revision: i64, changes: Vec<InstanceChange>, selector: &InstanceSelector) -> Delta {
-        let is_selected = |instance: &Instance| selects(selector, instance);
+    pub fn of<I: Into<Arc<Instance>>>(
+        revision: i64,
+        changes: Vec<InstanceChange<I>>,
+        selector: &InstanceSelector,
+    ) -> Delta {
         let entries = changes.into_iter().filter_map(|change| {
-            let was_selected = change.before.as_ref().is_some_and(is_selected);
-            let entry = match change.after {
-                Some(after) if is_selected(&after) => DeltaEntry::Upsert(Box::new(after)),
+            let was_selected = change.before.is_some_and(|before| selects(selector, &before.into()));
+            let entry = match change.after.map(Into::into) {
+                Some(after) if selects(selector, &after) => DeltaEntry::Upsert(after),
                 Some(_) if was_selected => DeltaEntry::Removal(removal::Reason::NotSelected),
                 None if was_selected && change.deregistered => {
                     DeltaEntry::Removal(removal::Reason::Deregistered)
@@ -203,6 +198,15 @@ impl Delta {
         self.entries.is_empty()
     }
 
+    /// Returns the approximate size of the response in bytes.
+    pub fn size(&self) -> usize {
+        let sizes = self.entries.iter().map(|((service, id), entry)| match entry {
+            DeltaEntry::Upsert(instance) => instance.encoded_len(),
+            DeltaEntry::Removal(_) => service.len() + id.len(),
+        });
+        sizes.sum()
+    }
+
     /// Merges the changes of a later revision.
     pub fn join(&mut self, later: Delta) {
         self.revision = later.revision;
@@ -213,7 +217,7 @@ impl Delta {
         let mut response = reply::Delta { revision: self.revision, ..reply::Delta::default() };
         for ((service, id), entry) in self.entries {
             match entry {
-                DeltaEntry::Upsert(instance) => response.upserts.push(*instance),
+                DeltaEntry::Upsert(instance) => response.upserts.push(Arc::unwrap_or_clone(instance)),
                 DeltaEntry::Removal(reason) => {
                     response.removals.push(Removal { service, id, reason: reason.into() })
                 }

@@ -22,7 +22,7 @@ use tonic::codegen::http;
 use tonic::{Code, Response, Status};
 
 use super::status;
-use crate::budget::{Budget, FRAME_BYTES, Refused, Reservation, TooLarge};
+use crate::budget::{Budget, FRAME_BYTES, FREE_BYTES, Refused, Reservation, TooLarge};
 use crate::retry::ErrorKind;
 use crate::runtime::bulk;
 use crate::runtime::offload::Large;
@@ -108,10 +108,28 @@ pub enum Item<M> {
     Encoded(Messages<Bytes>),
 }
 
+/// Returns a stream's message of about `bytes`. A large one is built on a blocking thread once the
+/// budget has memory for it, so the caller must run in a task of its own: see [`produced`].
+///
+/// [`produced`]: super::streams::produced
+pub async fn budgeted_item<M: Divisible>(
+    budget: &Budget,
+    bytes: usize,
+    build: impl FnOnce() -> M + Send + 'static,
+) -> Result<Item<M>, Status> {
+    if bytes <= FREE_BYTES {
+        return Ok(Item::Ready(build()));
+    }
+
+    let reservation = budget.reserve(bytes).await?;
+    let parts = bulk::run(move || Parts::of([build()])).await.map_err(|_| status::stopped())??;
+    Ok(Item::Encoded(send(reservation, parts)))
+}
+
 /// Builds a streaming response whose messages may be large. The stream ends at the first error.
 ///
-/// `items` must not hold a budget reservation: a stalled client stops `items` from being polled, so
-/// the reservation would never be released.
+/// `items` must hold a budget reservation only within an item: a stalled client stops `items` from
+/// being polled, so another reservation would never be released.
 pub fn streaming<M: Divisible>(
     items: impl Stream<Item = Result<Item<M>, Status>> + Send + 'static,
 ) -> Response<Messages<M>> {

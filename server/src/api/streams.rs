@@ -1,15 +1,46 @@
-//! Adapters that end response streams when the member stops or has no leader.
+//! Adapters that run response streams, and end them when the member stops or has no leader.
 
 use std::pin::Pin;
 
 use futures::{Stream, StreamExt, stream};
+use tokio::sync::mpsc;
 use tokio::sync::watch::Receiver;
+use tokio::task::JoinSet;
 use tonic::Status;
 
 use super::header::Headers;
 use super::pipeline::preconditions::no_leader;
+use crate::budget::Client;
+use crate::runtime::offload::{self, Lane};
 
 pub type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+
+/// Polls `responses` in a task of its own, one item ahead of the client, until the first error. A
+/// client that stops reading thus never stops the stream while it holds a shared permit.
+pub fn produced<T: Send + 'static>(
+    responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
+) -> ResponseStream<T> {
+    let (sender, receiver) = mpsc::channel(1);
+    let mut responses = Box::pin(responses);
+    let produce = async move {
+        while let Ok(slot) = sender.reserve().await
+            && let Some(response) = responses.next().await
+        {
+            let has_failed = response.is_err();
+            slot.send(response);
+            if has_failed {
+                return;
+            }
+        }
+    };
+
+    // Dropping the stream drops the set, which cancels the task.
+    let mut task = JoinSet::new();
+    task.spawn(offload::run(Lane::Bulk, Client::current().scope(produce)));
+    Box::pin(stream::unfold((receiver, task), |(mut receiver, task)| async move {
+        Some((receiver.recv().await?, (receiver, task)))
+    }))
+}
 
 /// Forwards `responses`. If `requires_leader` is set, ends the stream with an error once this
 /// member has had no leader for three election timeouts.

@@ -1,21 +1,16 @@
 //! Chooses the records that answer a query, and their order.
-//!
-//! If not all records fit, a client gets the same subset with every query and from every member,
-//! because proxies such as HAProxy use a truncated response and drop the servers that it omits.
-//! The subset depends on the client's address, so that all instances receive traffic. Only the
-//! order within a response is random.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
 
 use hickory_proto::rr::rdata::{CNAME, HINFO, SRV, TXT};
 use hickory_proto::rr::{Name, RData, RecordType};
-use tenure_recipes::registry::traffic_shares;
 
 use super::message::{Request, Response};
 use super::names;
-use super::target::{Host, Target, Targets};
+use super::target::{Host, Target};
+use super::targets::Targets;
 use crate::runtime::ids::Rng;
 
 /// Maximum size of one string in a TXT record.
@@ -35,42 +30,25 @@ impl Candidate {
     }
 }
 
-/// Builds the response with the records of the queried type. The targets start in an order that
-/// depends only on them and on `client`.
+/// Builds the response with the records of the queried type for the first targets of `window`, which
+/// is a part of `all` whose host names are resolved.
 pub fn choose(
     request: &Request,
-    targets: Targets,
+    all: &Targets,
+    window: &[Cow<'_, Target>],
     domain: &[String],
-    client: IpAddr,
     rng: &mut Rng,
 ) -> Response {
-    let Targets { list: mut targets, ttl_s } = targets;
-
-    for (weight, target) in traffic_shares(&mut targets, |target| target.weight.into()) {
-        target.weight = u16::try_from(weight).unwrap_or(u16::MAX);
-    }
-    // An address record cannot say that its target receives no traffic.
-    if !matches!(request.kind(), RecordType::SRV | RecordType::TXT) {
-        targets.retain(|target| target.weight > 0);
-    }
-
-    // This hasher has fixed keys, so all members agree on the order.
-    let hasher = BuildHasherDefault::<DefaultHasher>::default();
-    targets.sort_by_cached_key(|target| hasher.hash_one((client, &target.host, target.port)));
-
-    let has_addresses = targets.iter().any(|target| !target.addresses.is_empty());
+    let ttl_s = all.ttl_s;
+    let has_addresses = all.has_addresses() || window.iter().any(|target| !target.addresses.is_empty());
     match request.kind() {
         // The client may be able to resolve a host name that this member cannot.
-        RecordType::A | RecordType::AAAA | RecordType::CNAME if !has_addresses => {
-            alias(request, &targets, rng)
-        }
-        kind @ (RecordType::A | RecordType::AAAA) => {
-            fill(request, address_records(&targets, kind), ttl_s, rng)
-        }
-        RecordType::SRV => fill(request, service_records(&targets, domain), ttl_s, rng),
-        RecordType::TXT => fill(request, text_records(&targets), ttl_s, rng),
+        RecordType::A | RecordType::AAAA | RecordType::CNAME if !has_addresses => alias(request, window, rng),
+        kind @ (RecordType::A | RecordType::AAAA) => fill(request, address_records(window, kind), ttl_s, rng),
+        RecordType::SRV => fill(request, service_records(window, domain), ttl_s, rng),
+        RecordType::TXT => fill(request, text_records(window), ttl_s, rng),
         // RFC 8482: one small record instead of all.
-        RecordType::ANY if !targets.is_empty() => {
+        RecordType::ANY if !all.is_empty() => {
             Response::with_answers(vec![RData::HINFO(HINFO::new("RFC8482".to_owned(), String::new()))], ttl_s)
         }
         // The name exists, but has no records of this type.
@@ -108,7 +86,7 @@ fn shuffle(candidates: &mut [Candidate], rng: &mut Rng) {
 }
 
 /// Returns the targets' distinct addresses of one type.
-fn address_records(targets: &[Target], kind: RecordType) -> impl Iterator<Item = Candidate> {
+fn address_records(targets: &[Cow<'_, Target>], kind: RecordType) -> impl Iterator<Item = Candidate> {
     let mut weights = BTreeMap::<IpAddr, u64>::new();
     for target in targets {
         for address in &target.addresses {
@@ -128,8 +106,8 @@ fn address_records(targets: &[Target], kind: RecordType) -> impl Iterator<Item =
 /// Returns a CNAME record for one of the host names that this member cannot resolve, in case the
 /// client can. Its TTL is 0, because a resolver would apply a cached CNAME to SRV queries too
 /// (RFC 1034, section 3.6.2).
-fn alias(request: &Request, targets: &[Target], rng: &mut Rng) -> Response {
-    let to_alias = |target: &Target| match &target.host {
+fn alias(request: &Request, targets: &[Cow<'_, Target>], rng: &mut Rng) -> Response {
+    let to_alias = |target: &Cow<'_, Target>| match &target.host {
         Host::Name(host) if target.port.is_some() => {
             let name = to_name(host.split('.'))?;
             Some(Candidate::new(RData::CNAME(CNAME(name)), target.weight.into()))
@@ -144,7 +122,7 @@ fn alias(request: &Request, targets: &[Target], rng: &mut Rng) -> Response {
 }
 
 /// Returns an SRV record for each distinct host and port.
-fn service_records(targets: &[Target], domain: &[String]) -> impl Iterator<Item = Candidate> {
+fn service_records(targets: &[Cow<'_, Target>], domain: &[String]) -> impl Iterator<Item = Candidate> {
     const PRIORITY: u16 = 1;
     let mut seen = BTreeSet::new();
 
@@ -153,7 +131,8 @@ fn service_records(targets: &[Target], domain: &[String]) -> impl Iterator<Item 
         let (name, addresses) = service_target(target, domain)?;
         let is_new = seen.insert((name.clone(), port));
 
-        let data = RData::SRV(SRV::new(PRIORITY, target.weight, port, name));
+        let data =
+            RData::SRV(SRV::new(PRIORITY, u16::try_from(target.weight).unwrap_or(u16::MAX), port, name));
         is_new.then(|| Candidate { data, weight: target.weight.into(), addresses: addresses.to_vec() })
     })
 }
@@ -194,7 +173,7 @@ fn target_addresses(candidates: &[Candidate]) -> Vec<(Name, Vec<IpAddr>)> {
 }
 
 /// Returns a TXT record for each distinct list of strings. Strings that are too long are omitted.
-fn text_records(targets: &[Target]) -> impl Iterator<Item = Candidate> {
+fn text_records(targets: &[Cow<'_, Target>]) -> impl Iterator<Item = Candidate> {
     let mut seen = BTreeSet::new();
     targets.iter().filter_map(move |target| {
         let texts = target.texts.iter().map(String::as_bytes);
@@ -232,7 +211,9 @@ mod tests {
         let request =
             Request::parse(&encode_query("web.service.tenure", kind, Some(1_232)), transport).unwrap();
         let client = IpAddr::from([10, 1, 1, 1]);
-        let response = choose(&request, Targets::new(targets, 5), &["tenure".to_owned()], client, rng);
+        let targets = Targets::new(targets, 5);
+        let window = targets.window(request.kind(), client, request.records_beyond_limit());
+        let response = choose(&request, &targets, &window, &["tenure".to_owned()], rng);
         (request, response)
     }
 

@@ -32,12 +32,14 @@ impl<K: Ord + Send + 'static, V: Send + Sync + 'static> Cache<K, V> {
 
     /// Returns the cached value of `key`, or else the result of `load`. Concurrent callers share
     /// one load. The longer a load takes, the longer its value is cached. Errors are not cached.
+    /// An expired value stays while `is_current` confirms it.
     pub async fn get(
         &self,
         key: K,
+        is_current: impl Fn(&V) -> bool,
         load: impl Future<Output = Result<V, Failure>>,
     ) -> Result<Arc<V>, Failure> {
-        let entry = self.entry(key);
+        let entry = self.entry(key, is_current);
         let load = async {
             let started_ms = self.clock.now_ms();
             let value = Arc::new(load.await?);
@@ -53,14 +55,17 @@ impl<K: Ord + Send + 'static, V: Send + Sync + 'static> Cache<K, V> {
 
     /// Returns the entry of `key`. Replaces a missing or expired entry with an empty one. Clears
     /// the whole cache if it is full.
-    fn entry(&self, key: K) -> Entry<V> {
+    fn entry(&self, key: K, is_current: impl Fn(&V) -> bool) -> Entry<V> {
         let mut entries = self.entries.lock();
-        if entries.len() >= ENTRIES_MAX {
+        if entries.len() >= ENTRIES_MAX && !entries.contains_key(&key) {
             bulk::discard(std::mem::take(&mut *entries));
         }
 
         let entry = entries.entry(key).or_default();
-        if entry.get().is_some_and(|(_, expires_ms)| self.clock.now_ms() >= *expires_ms) {
+        if entry
+            .get()
+            .is_some_and(|(value, expires_ms)| !is_current(value) && self.clock.now_ms() >= *expires_ms)
+        {
             bulk::discard(std::mem::take(entry));
         }
         entry.clone()

@@ -7,15 +7,17 @@ use std::sync::Arc;
 use prost::Message;
 use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_proto::mvccpb::KeyValue;
-use tenure_proto::tenure::v1::{Candidate, ElectionTerm, Instance};
-use tenure_recipes::registry::{Registry, has_tag};
+use tenure_proto::tenure::v1::{Candidate, ElectionTerm};
+use tenure_recipes::registry::Registry;
 use tenure_recipes::{Failure, Primitives, Root};
 
+use super::LEADER_TTL_S;
 use super::cache::Cache;
 use super::catalog::{Catalog, to_path};
 use super::patroni::{self, Role};
-use super::target::{Target, Targets};
-use super::{LEADER_TTL_S, SERVICE_TTL_S};
+use super::service::Service;
+use super::target::Target;
+use super::targets::Targets;
 use crate::config::{self, Names};
 use crate::node::{LocalStore, Node, View, registry};
 use crate::runtime::offload;
@@ -50,8 +52,7 @@ pub struct Directory {
     view: Arc<View>,
     store: LocalStore,
     registry: Registry<LocalStore>,
-    /// The routable instances of each service.
-    instances: Cache<String, Vec<Instance>>,
+    services: Cache<String, Service>,
     catalogs: Cache<Kind, Catalog>,
 }
 
@@ -63,7 +64,7 @@ impl Directory {
             view: node.view.clone(),
             store: node.local_store(),
             registry: registry::open(node.local_store()),
-            instances: Cache::new(node.clock.clone()),
+            services: Cache::new(node.clock.clone()),
             catalogs: Cache::new(node.clock.clone()),
         }
     }
@@ -74,7 +75,7 @@ impl Directory {
         &self,
         labels: &[String],
         endpoint: Option<&str>,
-    ) -> Result<Option<Targets>, Failure> {
+    ) -> Result<Option<Arc<Targets>>, Failure> {
         // Patroni's roles come first, so that a registration cannot take over a primary's name.
         // The role is the endpoint of an SRV name, and otherwise the first label.
         let (role, scope_labels) = match endpoint {
@@ -109,7 +110,7 @@ impl Directory {
     }
 
     /// Returns the target of the name `LABELS.leader`, or `None` if it does not exist.
-    pub async fn leader(&self, labels: &[String]) -> Result<Option<Targets>, Failure> {
+    pub async fn leader(&self, labels: &[String]) -> Result<Option<Arc<Targets>>, Failure> {
         let Some(election) = self.find(Kind::Election, labels, WITHOUT_TAG).await? else {
             return Ok(self.catalog(Kind::Election).await?.has_names_below(labels).then(Targets::none));
         };
@@ -204,7 +205,7 @@ impl Directory {
             }
             Ok(catalog)
         };
-        self.catalogs.get(kind, load).await
+        self.catalogs.get(kind, |_| false, load).await
     }
 
     /// Lists the names of one kind, including hidden ones, from at most [`CATALOG_KEYS_MAX`] keys.
@@ -235,17 +236,18 @@ impl Directory {
     }
 
     /// Returns the targets of a service's routable instances that have the tag and the endpoint.
-    async fn instances(&self, service: &Match, endpoint: Option<&str>) -> Result<Targets, Failure> {
-        let instances =
-            self.instances.get(service.name.clone(), self.registry.routable(&service.name)).await?;
-        // A large service is converted on a blocking thread.
-        offload::charge(instances.len()).await;
+    async fn instances(&self, service: &Match, endpoint: Option<&str>) -> Result<Arc<Targets>, Failure> {
+        let tag = service.tag.as_deref();
+        let load = async {
+            let loaded = Service::new(self.registry.service_view(&service.name).await?);
+            // The conversion counts as load time, which limits how often a changing service is converted.
+            loaded.targets(tag, endpoint).await;
+            Ok(loaded)
+        };
 
-        let targets = instances
-            .iter()
-            .filter(|instance| service.tag.as_ref().is_none_or(|tag| has_tag(instance, tag)))
-            .filter_map(|instance| Target::of_instance(instance, endpoint));
-        Ok(Targets::new(targets.collect(), SERVICE_TTL_S))
+        let is_current = |cached: &Service| cached.view.is_current(&self.store);
+        let cached = self.services.get(service.name.clone(), is_current, load).await?;
+        Ok(cached.targets(tag, endpoint).await)
     }
 
     /// Returns the value that an election's leader publishes, or `None` if there is no leader.
@@ -265,7 +267,7 @@ impl Directory {
 
     /// Returns the available nodes of a Patroni cluster that have this role, or any role. They are
     /// not cached, so that a failover is visible at once.
-    async fn patroni_nodes(&self, scope: &str, role: Option<Role>) -> Result<Targets, Failure> {
+    async fn patroni_nodes(&self, scope: &str, role: Option<Role>) -> Result<Arc<Targets>, Failure> {
         let prefix = format!("{}{scope}/", self.namespace.as_deref().unwrap_or_default());
         let leader = self.get(format!("{prefix}leader").into_bytes()).await?;
         let members = Root::at(format!("{prefix}members/"));

@@ -6,6 +6,7 @@
 //! one lookup in progress, queries wait for it only briefly, and the last result stays in use
 //! until the resolver gives a definite answer.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -53,9 +54,10 @@ impl Hosts {
         Hosts { clock, lookup, permits: Arc::new(Semaphore::new(LOOKUPS_MAX)), entries: Mutex::default() }
     }
 
-    /// Fills in the addresses of the targets that have a host name. Waits at most [`WAIT_MS`].
-    pub async fn resolve(&self, targets: &mut [Target], client: IpAddr) {
-        let deadline_ms = self.clock.now_ms() + WAIT_MS;
+    /// Fills in the addresses of the targets that have a host name. Waits until at most
+    /// [`WAIT_MS`] after `since_ms`.
+    pub async fn resolve(&self, targets: &mut [Cow<'_, Target>], client: IpAddr, since_ms: u64) {
+        let deadline_ms = since_ms + WAIT_MS;
         self.evict_idle();
 
         // Start all lookups before waiting for the first.
@@ -64,7 +66,7 @@ impl Hosts {
             if let Host::Name(name) = &target.host
                 && let Some(entry) = self.subscribe(name)
             {
-                pending.push((target, entry));
+                pending.push((target.to_mut(), entry));
             }
         }
 
@@ -190,8 +192,8 @@ mod tests {
     const LOOPBACK: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
     async fn query(hosts: &Hosts, client: IpAddr) -> Vec<IpAddr> {
-        let mut targets = [Target::host_only(Host::parse("db"))];
-        hosts.resolve(&mut targets, client).await;
+        let mut targets = [Cow::Owned(Target::host_only(Host::parse("db")))];
+        hosts.resolve(&mut targets, client, hosts.clock.now_ms()).await;
         targets[0].addresses.clone()
     }
 

@@ -137,6 +137,13 @@ impl Request {
         self.question.query_type()
     }
 
+    /// Returns a number of records of the queried type that cannot fit into the answer section.
+    pub fn records_beyond_limit(&self) -> usize {
+        // An IPv4 address has 4 bytes, and an SRV target at least 3.
+        let data_bytes_min = if self.kind() == RecordType::SRV { SRV_NUMBERS_BYTES + 3 } else { 4 };
+        usize::from(self.bytes_max) / (RECORD_HEADER_BYTES + data_bytes_min) + 1
+    }
+
     /// Returns the first items whose records fit into the answer section, and whether any were left
     /// out. The size of a record does not depend on its position, so they fit in any order.
     pub fn take_fitting<T>(
@@ -147,7 +154,12 @@ impl Request {
         let mut bytes = HEADER_BYTES + encoded_len(&self.question);
         let mut fitting = Vec::new();
         for item in items {
-            bytes += RECORD_HEADER_BYTES + encoded_len(data(&item));
+            let data_bytes = match data(&item) {
+                RData::A(_) => 4,
+                RData::AAAA(_) => 16,
+                other => encoded_len(other),
+            };
+            bytes += RECORD_HEADER_BYTES + data_bytes;
             if bytes > usize::from(self.bytes_max) {
                 return (fitting, true);
             }

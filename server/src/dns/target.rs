@@ -6,25 +6,6 @@ use std::net::IpAddr;
 use tenure_proto::tenure::v1::{Instance, Registration};
 use tenure_recipes::registry::has_tag;
 
-use super::LEADER_TTL_S;
-
-/// The targets of a name that exists.
-pub struct Targets {
-    pub list: Vec<Target>,
-    pub ttl_s: u32,
-}
-
-impl Targets {
-    pub fn new(list: Vec<Target>, ttl_s: u32) -> Targets {
-        Targets { list, ttl_s }
-    }
-
-    /// Returns the targets of a name without records.
-    pub fn none() -> Targets {
-        Targets::new(Vec::new(), LEADER_TTL_S)
-    }
-}
-
 /// The address of an instance, a leader or a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
@@ -33,12 +14,12 @@ pub struct Target {
     pub addresses: Vec<IpAddr>,
     /// `None` if the target has only address records.
     pub port: Option<u16>,
-    pub weight: u16,
+    pub weight: u32,
     /// Strings for the TXT record.
     pub texts: Vec<String>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Host {
     Address(IpAddr),
     /// In lower case, without a trailing dot.
@@ -56,7 +37,7 @@ impl Host {
 
 impl Target {
     pub fn new(host: Host, port: u16, weight: u16, texts: Vec<String>) -> Target {
-        Target { port: Some(port), weight, texts, ..Target::host_only(host) }
+        Target { port: Some(port), weight: weight.into(), texts, ..Target::host_only(host) }
     }
 
     /// Returns a target that has only address records.

@@ -11,7 +11,7 @@ use tenure_proto::etcdserverpb::{
 use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{Author, Claims, Command};
 use tenure_proto::mvccpb::{self, event::EventType};
-use tenure_recipes::{Cause, Change, Changes, Failure, Outage, Primitives, TimeLeft};
+use tenure_recipes::{Cause, Change, Changes, Failure, Outage, Primitives, TimeLeft, Views};
 use tenure_state::internal::Floors;
 use tenure_state::{
     Delivery, Event, Interval, LeaseId, LeaseOwner, Piece, RecordId, Refusal, Response, Revision, WatchSpec,
@@ -222,6 +222,10 @@ impl Primitives for LocalStore {
         let machine = self.node.view.machine();
         let is_users = matches!(machine.leases().get(LeaseId(lease))?.owner, LeaseOwner::User(_));
         is_users.then(|| self.next_lease_id())
+    }
+
+    fn views(&self) -> Option<&Views> {
+        Some(self.node.watches.views())
     }
 
     fn keeps_overrides(&self) -> bool {

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use tenure_proto::internal::Author;
+use tenure_recipes::{Root, Views};
 use tenure_state::{
     AuthRefusal, Change, Delivery, Effect, Limits, Revision, StreamId, WatchId, WatchStats, Watchers,
 };
@@ -40,6 +41,8 @@ pub struct Watches {
     view: Arc<View>,
     hub: Arc<Mutex<Hub>>,
     large: Arc<LargeChanges>,
+    /// What the recipes' readers have decoded, which needs to know of each change.
+    views: Arc<Views>,
     /// Notified when the hub has work left for the task.
     unfinished: Arc<Notify>,
     /// Number of changes of users and roles so far.
@@ -142,6 +145,7 @@ impl Watches {
             view,
             hub: Arc::new(Mutex::new(hub)),
             large: Arc::default(),
+            views: Arc::new(Views::new(Root::server(), current.0)),
             unfinished: Arc::default(),
             auth_changes: Arc::default(),
         }
@@ -161,6 +165,8 @@ impl Watches {
     pub fn on_effect(&self, effect: Effect) {
         match effect {
             Effect::Changed(change) => {
+                self.views.record(change.revision.0, change.events.iter().map(|event| &event.key[..]));
+
                 // Fault injection for tests: lose the events of every hundredth revision.
                 let drop_events = planted::is(Bug::DropEvents) && change.revision.0 % 100 == 0;
                 let change = if drop_events {
@@ -174,6 +180,7 @@ impl Watches {
             }
             Effect::Compacted { revision, .. } => self.hub.lock().watchers.compacted(revision),
             Effect::RevisionRaised { revision } => {
+                self.views.record_unknown(revision.0);
                 self.update(|hub| hub.to_wake.extend(hub.watchers.skip_to(revision)));
             }
             Effect::AuthChanged => self.auth_changed(),
@@ -220,7 +227,12 @@ impl Watches {
             let machine = self.view.machine();
             (machine.revision(), machine.compacted())
         };
+        self.views.record_unknown(current.0);
         self.update(|hub| hub.to_wake.extend(hub.watchers.restored(current, compacted)));
+    }
+
+    pub fn views(&self) -> &Views {
+        &self.views
     }
 
     /// Opens a watch stream for `author`, which is `None` for internal watches.

@@ -1,5 +1,6 @@
 //! Tests that slow, stalled and aborted clients of every entrance cost a bystander nothing.
 
+use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
@@ -9,7 +10,7 @@ use tenure_harness::http::Request;
 use tenure_harness::{Cluster, Server, eventually, get};
 use tenure_proto::etcdserverpb::{PutRequest, RangeRequest};
 use tenure_proto::tenure::v1::multiplexed_request::Method;
-use tenure_proto::tenure::v1::{AcquireLockRequest, LockSpec, MultiplexedRequest};
+use tenure_proto::tenure::v1::{AcquireLockRequest, LockSpec, MultiplexedRequest, WatchLocksRequest};
 
 use super::caller::{Caller, TIMEOUT, base64};
 
@@ -244,7 +245,7 @@ fn unread_responses_stay_within_the_budget_and_give_way() {
 }
 
 #[test]
-fn unread_watches_take_nothing_from_the_response_budget() {
+fn unread_watches_of_keys_take_nothing_from_the_response_budget() {
     let (server, caller, _) = start();
     let from = revision(&caller) + 1;
     assert_eq!(put(&server, "/v2/keys/large", &format!("value={}", "x".repeat(VALUE_BYTES))), 201);
@@ -260,6 +261,44 @@ fn unread_watches_take_nothing_from_the_response_budget() {
 
     use_as_bystander(&caller);
     assert_eq!(metric(&server, "tenure_responses_delayed_total", ""), 0);
+}
+
+#[test]
+fn unread_snapshots_count_against_the_budget_and_delay_no_other_watcher() {
+    let (server, caller, session) = start();
+    let labels: BTreeMap<_, _> = (0..30).map(|number| (format!("l{number}"), "v".repeat(250))).collect();
+    for id in 0..12 {
+        let registration = json!({"service": "web", "id": format!("i{id:02}"), "incarnation": 1, "ttl_s": 600, "labels": labels});
+        caller.call("/v1/registry/register", &json!({"registration": registration}));
+        let locks = json!([{"name": format!("m{id:02}")}]);
+        caller.call(
+            "/v1/locks/acquire",
+            &json!({"locks": locks, "session_id": session, "owner_id": "o", "labels": labels}),
+        );
+    }
+
+    let watches = [
+        ("/tenure.v1.Registry/Watch", vec![], "/v1/registry/watch", "{}", "i11"),
+        (
+            "/tenure.v1.Locks/Watch",
+            WatchLocksRequest { prefix: true, ..Default::default() }.encode_to_vec(),
+            "/v1/locks/watch",
+            r#"{"prefix":true}"#,
+            "m11",
+        ),
+    ];
+    let reserved = || metric(&server, "tenure_response_reserved_bytes", "");
+    for (method, request, route, body, last_name) in watches {
+        let stalled: Vec<_> =
+            (0..5).map(|_| call(&server, &format!("POST {method}"), GRPC, &prefixed(&request))).collect();
+        eventually(method, TIMEOUT, || (reserved() > 5 * 30_000).then_some(()));
+
+        Client::start(&server, Protocol::Http1, &format!("POST {route}"), FORM, body.as_bytes())
+            .finish()
+            .expect(last_name);
+        drop(stalled);
+        eventually("the release of the memory", TIMEOUT, || (reserved() == 0).then_some(()));
+    }
 }
 
 #[test]

@@ -236,6 +236,84 @@ async fn watch_resumes_or_resends_snapshot_after_compaction() {
 }
 
 #[tokio::test]
+async fn watchers_that_share_a_view_keep_their_own_revision_and_selector() {
+    let server = Server::start();
+    let mut client = client(server.endpoint());
+    let in_zone = |id: &str, zone: &str, sequence| Registration {
+        zone: zone.into(),
+        sequence,
+        ..registration(id, 600)
+    };
+    let first = register(&mut client, in_zone("1", "a", 0)).await.header.unwrap().revision;
+    let mut current = Mirror::open(client.clone(), 0).await;
+    current.wait_until("the snapshot", |mirror| mirror.revision > 0).await;
+
+    register(&mut client, in_zone("1", "b", 1)).await;
+    register(&mut client, in_zone("2", "a", 0)).await;
+    current.wait_until("both changes", |mirror| mirror.instances.len() == 2).await;
+
+    // The shared view is ahead of this watcher, which still knows the first instance in zone a.
+    let selector = Some(InstanceSelector { zones: vec!["a".into()], ..Default::default() });
+    let request =
+        WatchInstancesRequest { services: web_service(), selector, after_revision: first, coalesce_ms: 0 };
+    let stream = client.watch(request).await.unwrap().into_inner();
+    let instances = [("1".to_owned(), Instance::default())].into();
+    let mut resumed = Mirror { stream, instances, removals: Vec::new(), revision: first };
+    resumed.wait_until("the second instance", |mirror| mirror.instances.contains_key("2")).await;
+    assert_eq!(resumed.removals, [("1".to_owned(), Reason::NotSelected)]);
+
+    let mut late = Mirror::open(client, 0).await;
+    late.wait_until("the snapshot", |mirror| mirror.revision > 0).await;
+    assert_eq!(late.instances, current.instances);
+}
+
+#[tokio::test]
+async fn kept_view_serves_the_next_page_but_no_new_lookup_after_a_change() {
+    let server = Server::start();
+    let mut client = client(server.endpoint());
+    for id in ["1", "3"] {
+        register(&mut client, registration(id, 600)).await;
+    }
+    let page = |after| LookupRequest { services: web_service(), limit: 1, after, ..Default::default() };
+    let next = client.lookup(page(None)).await.unwrap().into_inner().next;
+    assert_eq!(lookup(&mut client, false).await, ["1", "3"]);
+
+    register(&mut client, registration("2", 600)).await;
+    assert_eq!(lookup(&mut client, false).await, ["1", "2", "3"]);
+    let second = client.lookup(page(next)).await.unwrap().into_inner();
+    assert_eq!((ids(&second.instances), second.next), (vec!["3".to_owned()], None));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes too long for the default run"]
+async fn watchers_have_no_copy_of_their_service() {
+    let server = Server::start();
+    let mut client = client(server.endpoint());
+    // 100 instances of 8 KB each, so a copy for each of 200 watchers would take 160 MB.
+    let labels: BTreeMap<_, _> = (0..32).map(|number| (number.to_string(), "v".repeat(250))).collect();
+    for id in 0..100 {
+        register(&mut client, Registration { labels: labels.clone(), ..registration(&id.to_string(), 600) })
+            .await;
+    }
+
+    let before = server.peak_memory().unwrap();
+    let mut mirrors = Vec::new();
+    for _ in 0..200 {
+        let mut mirror = Mirror::open(client.clone(), 0).await;
+        mirror.wait_until("the snapshot", |mirror| mirror.revision > 0).await;
+        assert_eq!(std::mem::take(&mut mirror.instances).len(), 100);
+        mirrors.push(mirror);
+    }
+    register(&mut client, registration("last", 600)).await;
+    for mirror in &mut mirrors {
+        mirror.wait_until("the change", |mirror| mirror.instances.len() == 1).await;
+    }
+
+    let added = server.peak_memory().unwrap() - before;
+    assert!(added < 60 << 20, "{added} bytes");
+}
+
+#[tokio::test]
 #[ignore = "takes too long for the default run"]
 async fn idle_watch_receives_bookmarks() {
     let server = Server::start();

@@ -2,9 +2,9 @@
 
 use tenure_proto::tenure::v1::set_instance_request::Change;
 use tenure_proto::tenure::v1::set_instance_response::Outcome;
-use tenure_proto::tenure::v1::{DeregisterRequest, Drain, Health, ServicePolicy};
+use tenure_proto::tenure::v1::{DeregisterRequest, Drain, Health, LookupRequest, ServicePolicy};
 
-use super::fixture::{Fixture, SERVICE, instance};
+use super::fixture::{Consumer, Fixture, SERVICE, follow, instance};
 use crate::support::run;
 
 fn with_instances(count: usize, min_available: u32) -> Fixture {
@@ -86,4 +86,41 @@ fn minimum_does_not_count_protected_instances_for_a_live_one() {
     let refused = fixture.set(&alive[0].0, Change::Maintenance(true), false);
     assert_eq!((refused.outcome(), refused.routable), (Outcome::MinAvailable, 1));
     assert_eq!(fixture.set(&silent[0].0, Change::Maintenance(true), false).outcome(), Outcome::Set);
+}
+
+#[test]
+fn later_pages_of_a_lookup_read_no_keys() {
+    let mut fixture = with_instances(30, 0);
+    let registry = fixture.registry.on(fixture.store.with_views());
+    let page = |after| {
+        let registry = registry.clone();
+        run(async move {
+            registry.lookup(LookupRequest { limit: 20, after, ..Default::default() }).await.unwrap()
+        })
+    };
+    let first = page(None);
+    fixture.register(instance("x", 1));
+
+    let keys = fixture.store.keys_read_by(|| assert_eq!(page(first.next).instances.len(), 10));
+    assert_eq!(keys, 0);
+}
+
+#[test]
+fn further_watchers_read_no_keys() {
+    let mut fixture = with_instances(30, 0);
+    let store = fixture.store.clone();
+    let registry = fixture.registry.on(store.with_views());
+
+    let consumers = [Consumer::default(), Consumer::default(), Consumer::default()];
+    let mut costs = Vec::new();
+    for (index, consumer) in consumers.iter().enumerate() {
+        costs.push(store.keys_read_by(|| {
+            fixture.tasks.start(follow(registry.clone(), consumer.clone(), 0));
+            fixture.tasks.settle();
+        }));
+        fixture.register(instance(&format!("x{index}"), 1));
+    }
+
+    assert_eq!(costs, [60, 0, 0]);
+    assert!(consumers.iter().all(|consumer| consumer.view().instances == fixture.lookup()));
 }

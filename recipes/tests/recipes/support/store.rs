@@ -15,13 +15,13 @@ use tenure_proto::etcdserverpb::{
 };
 use tenure_proto::mvccpb::KeyValue;
 use tenure_recipes::acquisitions::LeaseKeys;
-use tenure_recipes::{Cause, Change, Changes, Failure, Primitives, TimeLeft};
+use tenure_recipes::{Cause, Change, Changes, Failure, Primitives, Root, TimeLeft, Views};
 use tenure_state::solo::{Memory, Settings, Solo};
 use tenure_state::{LeaseId, Millis, Position, Refusal, Revision, StreamId};
 
 /// A server in memory. Clones share it.
 #[derive(Clone, Default)]
-pub struct Store(Arc<Mutex<Server>>);
+pub struct Store(Arc<Mutex<Server>>, Option<Arc<Views>>);
 
 /// A fault injected into one transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,7 +82,13 @@ impl Store {
         let mut memory = Memory::default();
         memory.set_applied(Position { term: 1, index: 1 }, Revision(revision), Revision(0));
         let solo = Solo::restore(Settings::default(), memory, Millis(0));
-        Store(Arc::new(Mutex::new(Server { solo, ..Server::default() })))
+        Store(Arc::new(Mutex::new(Server { solo, ..Server::default() })), None)
+    }
+
+    /// Returns a handle whose readers share views. Changes are not recorded, so a view serves only
+    /// its own revision.
+    pub fn with_views(&self) -> Store {
+        Store(self.0.clone(), Some(Arc::new(Views::new(Root::server(), 0))))
     }
 
     /// Injects `fault` into a later transaction, after `skip` others have passed.
@@ -255,6 +261,10 @@ impl Primitives for Store {
 
     fn term_unix_ms(&self) -> i64 {
         self.server().unix_ms.unwrap_or(0)
+    }
+
+    fn views(&self) -> Option<&Views> {
+        self.1.as_deref()
     }
 
     fn cluster_id(&self) -> u64 {

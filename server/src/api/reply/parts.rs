@@ -245,6 +245,23 @@ lists! {
     v1::LookupResponse { message instances = 2 }
 }
 
+/// Implements [`Divisible`] for messages of streams, which are encoded in one step.
+macro_rules! whole {
+    ($($message:ty),+) => {
+        $(impl Divisible for $message {
+            fn elements(&self) -> usize {
+                1
+            }
+
+            fn divide(self, parts: &mut Parts) {
+                parts.push_encoded(self.encode_to_vec().into());
+            }
+        })+
+    };
+}
+
+whole!(v1::WatchInstancesResponse, v1::WatchLocksResponse);
+
 impl Divisible for PutResponse {
     fn elements(&self) -> usize {
         1

@@ -157,8 +157,8 @@ impl Locks for LocksService {
 
         let watch =
             lock::watch(&store, &self.root, &request.name, request.prefix).map_err(reason::from_error)?;
-        let events = streams::watch(self.headers.clone(), watch);
-        Ok(Response::new(claims::stream_while_permitted(store, events)))
+        let events = streams::watch(self.headers.clone(), self.store.budget().clone(), watch);
+        Ok(reply::streaming(claims::stream_while_permitted(store, events)))
     }
 
     async fn check_token(

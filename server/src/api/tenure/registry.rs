@@ -1,7 +1,8 @@
 //! The `tenure.v1.Registry` service.
 
+mod watch;
+
 use std::collections::BTreeSet;
-use std::pin::Pin;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
@@ -9,13 +10,10 @@ use prost::Message;
 use tenure_grpc::tenure_v1::registry_server::Registry;
 use tenure_proto::etcdserverpb::ResponseHeader;
 use tenure_proto::internal::{Author, Claims};
-use tenure_proto::tenure::v1::watch_instances_response::{Bookmark, Event, Reset, SnapshotEnd, SnapshotPart};
 use tenure_proto::tenure::v1::*;
 use tenure_recipes::Primitives;
-use tenure_recipes::registry::{Delta, Follow, Update};
 use tenure_state::{Revision, level};
-use tokio::sync::watch;
-use tokio::time::{Sleep, sleep};
+use tokio::sync::watch::Receiver;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::api::claims::{self, SERVICE};
@@ -26,18 +24,14 @@ use crate::api::store::ClientStore;
 use crate::api::streams::{self, ResponseStream};
 use crate::api::{reason, reply};
 use crate::checks::{CheckResults, LATEST_MAX};
-use crate::node::LocalStore;
 use crate::runtime::offload;
-
-/// Maximum time between two messages of a `Watch` stream.
-const BOOKMARK_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Clone)]
 pub struct RegistryService {
     pub headers: Headers,
     pub store: ClientStore,
     pub checks: CheckResults,
-    pub stopping: watch::Receiver<bool>,
+    pub stopping: Receiver<bool>,
 }
 
 /// Calls a method of the recipe on an opened store, and replaces the response's header with this
@@ -169,22 +163,9 @@ impl Registry for RegistryService {
             self.store.open_for(request, |request| read_claims(request.services.as_ref())).await?;
 
         let follow = self.store.registry(&store).follow(request).map_err(to_status)?;
-        let watch = InstancesWatch {
-            service: self.clone(),
-            follow,
-            coalesce,
-            pending: None,
-            bookmark: Box::pin(sleep(BOOKMARK_INTERVAL)),
-        };
-        let responses = stream::unfold(Some(watch), |watch| async move {
-            let mut watch = watch?;
-            let response = watch.next().await;
-            let next_state = response.is_ok().then_some(watch);
-            Some((response, next_state))
-        });
-
-        let responses = claims::stream_while_permitted(store, responses);
-        Ok(Response::new(streams::until_leader_lost(requires_leader, &self.headers, responses)))
+        let messages = watch::messages(self.headers.clone(), self.store.budget().clone(), follow, coalesce);
+        let messages = claims::stream_while_permitted(store, messages);
+        Ok(reply::streaming(streams::until_leader_lost(requires_leader, &self.headers, messages)))
     }
 
     /// Lists the services whose names start with `prefix`. With a limit of 1, a caller who may not
@@ -324,85 +305,5 @@ fn read_claims(services: Option<&ServiceRange>) -> Claims {
         Some(service_range::Which::Service(service)) => claims::to_read(SERVICE, service),
         Some(service_range::Which::Prefix(prefix)) => claims::to_list(SERVICE, prefix),
         None => claims::to_list(SERVICE, ""),
-    }
-}
-
-/// State of one `Watch` stream.
-struct InstancesWatch {
-    service: RegistryService,
-    follow: Follow<LocalStore>,
-    /// Time for which changes are held back, so that later ones can be merged into them; 0 disables
-    /// this.
-    coalesce: Duration,
-    /// Changes that are held back, and the timer after which they are sent.
-    pending: Option<(Delta, Pin<Box<Sleep>>)>,
-    /// Timer for the next bookmark.
-    bookmark: Pin<Box<Sleep>>,
-}
-
-impl InstancesWatch {
-    /// Returns the next message of the stream, coalescing changes if the client requested it.
-    async fn next(&mut self) -> Result<WatchInstancesResponse, Status> {
-        loop {
-            // Timers fire only after the snapshot is complete. While changes are being coalesced,
-            // their timer replaces that of the bookmark.
-            let update = if self.follow.is_current() {
-                let timer = self.pending.as_mut().map_or(&mut self.bookmark, |(_, timer)| timer);
-                tokio::select! {
-                    biased;
-                    () = timer => return Ok(self.on_timer()),
-                    update = self.follow.next() => update,
-                }
-            } else {
-                self.follow.next().await
-            };
-
-            match update.map_err(reason::from_failure)? {
-                Update::Part(instances) => {
-                    let event = Event::SnapshotPart(SnapshotPart { instances });
-                    return Ok(self.response(self.follow.reported(), event));
-                }
-                Update::End(revision) => {
-                    return Ok(self.response(revision, Event::SnapshotEnd(SnapshotEnd { revision })));
-                }
-                Update::Resumed(revision) => {
-                    return Ok(self.response(revision, Event::Bookmark(Bookmark { revision })));
-                }
-                Update::Delta(delta) if self.coalesce.is_zero() => return Ok(self.delta_response(delta)),
-                Update::Delta(delta) => match &mut self.pending {
-                    Some((pending, _)) => pending.join(delta),
-                    None => self.pending = Some((delta, Box::pin(sleep(self.coalesce)))),
-                },
-                Update::Reset(compact_revision) => {
-                    // Drop the coalesced changes: the snapshot that follows includes them.
-                    self.pending = None;
-                    let event = Event::Reset(Reset { compact_revision });
-                    return Ok(self.response(self.follow.reported(), event));
-                }
-            }
-        }
-    }
-
-    /// Handles a timer expiry. Returns the coalesced changes if there are any, or else a bookmark.
-    fn on_timer(&mut self) -> WatchInstancesResponse {
-        if let Some((delta, _)) = self.pending.take() {
-            return self.delta_response(delta);
-        }
-
-        let revision = self.follow.reported();
-        // Lets the next bookmark advance even if no instance changes.
-        self.follow.request_progress();
-        self.response(revision, Event::Bookmark(Bookmark { revision }))
-    }
-
-    fn delta_response(&mut self, delta: Delta) -> WatchInstancesResponse {
-        self.response(delta.revision, Event::Delta(delta.into_response()))
-    }
-
-    /// Builds a message and restarts the bookmark timer.
-    fn response(&mut self, revision: i64, event: Event) -> WatchInstancesResponse {
-        self.bookmark = Box::pin(sleep(BOOKMARK_INTERVAL));
-        let header = Some(self.service.headers.at(Revision(revision)));
-        WatchInstancesResponse { header, event: Some(event) }
     }
 }

@@ -1,9 +1,9 @@
-//! The streams of `tenure.v1.Locks`. Each is polled by its connection, so a client that does not
-//! read causes no work.
+//! The streams of `tenure.v1.Locks`. A client that does not read causes no further work.
 
 use std::time::Duration;
 
 use futures::stream;
+use prost::Message;
 use tenure_proto::etcdserverpb::ResponseHeader;
 use tenure_proto::tenure::v1::lock_event::{Event, Progress, Queued};
 use tenure_proto::tenure::v1::{LockEvent, LockTokenFloorResponse, WatchLocksResponse};
@@ -13,7 +13,9 @@ use tenure_state::Revision;
 
 use crate::api::header::Headers;
 use crate::api::reason;
-use crate::api::streams::ResponseStream;
+use crate::api::reply::{self, Item};
+use crate::api::streams::{self, ResponseStream};
+use crate::budget::Budget;
 use crate::node::LocalStore;
 
 /// Maximum time between two messages of a `Follow` stream.
@@ -71,19 +73,22 @@ async fn to_event(store: &LocalStore, name: &str, acquire_state: AcquireState) -
 }
 
 /// Streams the changes of the watched locks until an error occurs.
-pub fn watch(headers: Headers, watch: LocksWatch<LocalStore>) -> ResponseStream<WatchLocksResponse> {
-    Box::pin(stream::unfold(Some((headers, watch)), |state| async move {
-        let (headers, mut watch) = state?;
-        match watch.next().await {
-            Err(failure) => Some((Err(reason::from_failure(failure)), None)),
-            Ok(update) => {
-                let lock::LockUpdate { locks, complete, reset, revision } = update;
-                let response =
-                    WatchLocksResponse { header: header(&headers, revision), locks, complete, reset };
-                Some((Ok(response), Some((headers, watch))))
-            }
-        }
-    }))
+pub fn watch(
+    headers: Headers,
+    budget: Budget,
+    watch: LocksWatch<LocalStore>,
+) -> ResponseStream<Item<WatchLocksResponse>> {
+    streams::produced(stream::try_unfold(
+        (headers, budget, watch),
+        |(headers, budget, mut watch)| async move {
+            let update = watch.next().await.map_err(reason::from_failure)?;
+            let lock::LockUpdate { locks, complete, reset, revision } = update;
+
+            let response = WatchLocksResponse { header: header(&headers, revision), locks, complete, reset };
+            let item = reply::budgeted_item(&budget, response.encoded_len(), || response).await?;
+            Ok(Some((item, (headers, budget, watch))))
+        },
+    ))
 }
 
 /// Streams a lock's token floor (the lowest valid fencing token) until an error occurs.

@@ -1,0 +1,98 @@
+//! Reads a range as a shared [view](crate::views), and loads its keys only if no view is valid.
+
+use std::sync::Arc;
+
+use tenure_proto::etcdserverpb::RangeRequest;
+
+use crate::primitives::{Failure, Primitives};
+use crate::reads::Freshness;
+use crate::views::{Series, View};
+
+/// The revision that selects the latest state in a range request.
+pub const LATEST: i64 = 0;
+
+pub struct ViewRead<'a, P> {
+    pub primitives: &'a P,
+    pub range: &'a (Vec<u8>, Vec<u8>),
+    /// A revision, or [`LATEST`].
+    pub revision: i64,
+    pub freshness: Freshness,
+}
+
+impl<P: Primitives> ViewRead<'_, P> {
+    /// Returns the view. `load` reads the range with the given freshness, and returns its state
+    /// and revision. It fails as a range request for the revision would.
+    pub async fn run<S, F>(&self, load: impl FnOnce(Freshness) -> F) -> Result<Arc<View<S>>, Failure>
+    where
+        S: Clone + Send + Sync + 'static,
+        F: Future<Output = Result<(S, i64), Failure>>,
+    {
+        let series = self.series();
+        let mut freshness = self.freshness;
+        if series.newest().is_some() {
+            if let Some(view) = self.find(&series, self.confirm().await?) {
+                return Ok(view);
+            }
+            freshness = Freshness::Serializable;
+        }
+
+        let (state, revision) = load(freshness).await?;
+        Ok(series.add(revision, state))
+    }
+
+    /// Like [`ViewRead::run`], but concurrent callers load one after another, so that most find
+    /// the view of the first. Others wait until this future is complete or dropped.
+    pub async fn run_in_turn<S, F>(&self, load: impl FnOnce(Freshness) -> F) -> Result<Arc<View<S>>, Failure>
+    where
+        S: Clone + Send + Sync + 'static,
+        F: Future<Output = Result<(S, i64), Failure>>,
+    {
+        if self.primitives.views().is_none() {
+            return self.run(load).await;
+        }
+
+        // Only the confirmation can wait for the leader, so it precedes the turn.
+        let series = self.series();
+        let confirmed = self.confirm().await?;
+        if let Some(view) = self.find(&series, confirmed) {
+            return Ok(view);
+        }
+
+        let _turn = series.turn.lock().await;
+        if let Some(view) = self.find(&series, confirmed) {
+            return Ok(view);
+        }
+        let (state, revision) = load(Freshness::Serializable).await?;
+        Ok(series.add(revision, state))
+    }
+
+    fn series<S: Send + Sync + 'static>(&self) -> Arc<Series<S>> {
+        self.primitives.views().map_or_else(Series::new, |views| views.series(self.range))
+    }
+
+    /// Returns the revision that the read needs, once this member has applied it.
+    async fn confirm(&self) -> Result<i64, Failure> {
+        let request = RangeRequest {
+            key: self.range.0.clone().into(),
+            revision: self.revision,
+            count_only: true,
+            serializable: self.freshness == Freshness::Serializable,
+            ..RangeRequest::default()
+        };
+        let current = self.primitives.range(request).await?.header.map_or(0, |header| header.revision);
+        Ok(if self.revision == LATEST { current } else { self.revision })
+    }
+
+    /// Returns a view of `revision` that needs no load. A later one also serves as the latest state.
+    fn find<S: Clone>(&self, series: &Arc<Series<S>>, revision: i64) -> Option<Arc<View<S>>> {
+        let newest = series.newest()?;
+        if self.revision == LATEST && newest.revision >= revision {
+            return Some(newest);
+        }
+
+        series.at(revision).or_else(|| {
+            let is_valid = self.primitives.views()?.is_unchanged(self.range, newest.revision, revision);
+            is_valid.then(|| series.add(revision, newest.state.clone()))
+        })
+    }
+}

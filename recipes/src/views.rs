@@ -1,0 +1,223 @@
+//! Lets the readers of a member share what they decode from a range of keys, such as the instances
+//! of a service. A *view* is that state at one revision, and never changes.
+//!
+//! Each watcher keeps a watch of its own, so a slow one delays nobody. The first that receives a
+//! change builds the next view, and the others find it here. States are persistent data structures,
+//! so consecutive views share all that has not changed. A view is freed with its last reader.
+
+use std::any::Any;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use crate::key::Root;
+
+/// Number of slots for the revisions of changes. Names that share one only cause further loads.
+const SLOTS: usize = 4_096;
+/// Number of unfinished listings whose views are kept for their next page.
+const KEPT_MAX: usize = 8;
+
+type Range = (Vec<u8>, Vec<u8>);
+type Erased = dyn Any + Send + Sync;
+
+/// The views of one store, which must report each of its changes.
+pub struct Views {
+    root: Root,
+    /// By the hash of a kind such as `lock`, or of a kind and a name: no such key has changed since.
+    changed: Box<[AtomicI64]>,
+    /// The revision up to which `changed` is complete.
+    recorded: AtomicI64,
+    ranges: Mutex<BTreeMap<Range, Weak<Erased>>>,
+    kept: Mutex<VecDeque<Arc<Erased>>>,
+}
+
+/// The views of one range, by revision.
+pub(crate) struct Series<S> {
+    views: Mutex<BTreeMap<i64, Weak<View<S>>>>,
+    /// The permit to load the range, so that many watchers that start at once load it once.
+    pub turn: futures::lock::Mutex<()>,
+}
+
+pub(crate) struct View<S> {
+    pub state: S,
+    pub revision: i64,
+    series: Arc<Series<S>>,
+}
+
+impl Views {
+    /// Creates the views of a store that is at `revision`.
+    pub fn new(root: Root, revision: i64) -> Views {
+        Views {
+            root,
+            changed: (0..SLOTS).map(|_| AtomicI64::new(revision)).collect(),
+            recorded: AtomicI64::new(revision),
+            ranges: Mutex::default(),
+            kept: Mutex::default(),
+        }
+    }
+
+    /// Records the keys that a revision has changed. Must be called in the order of revisions.
+    pub fn record<'a>(&self, revision: i64, keys: impl IntoIterator<Item = &'a [u8]>) {
+        for slot in keys.into_iter().flat_map(|key| self.slots(key)) {
+            slot.store(revision, Ordering::Relaxed);
+        }
+        self.recorded.store(revision, Ordering::Release);
+    }
+
+    /// Records that the store has moved to `revision` by unknown changes, as with a Raft snapshot.
+    pub fn record_unknown(&self, revision: i64) {
+        for slot in &self.changed {
+            slot.store(revision, Ordering::Relaxed);
+        }
+        self.recorded.store(revision, Ordering::Release);
+    }
+
+    /// Returns true only if no key of the range has changed since the earlier of two revisions.
+    pub(crate) fn is_unchanged(&self, (start, _): &Range, one: i64, other: i64) -> bool {
+        self.recorded.load(Ordering::Acquire) >= one.max(other)
+            && self.slots(start).last().is_some_and(|slot| slot.load(Ordering::Relaxed) <= one.min(other))
+    }
+
+    /// Returns the slots of a key's kind and name, as far as the key has these whole segments.
+    fn slots(&self, key: &[u8]) -> impl Iterator<Item = &AtomicI64> {
+        let path = key.strip_prefix(self.root.as_bytes()).unwrap_or_default();
+        let mut hash = 0_usize;
+        let hashes = path.iter().filter_map(move |byte| {
+            hash = hash.wrapping_mul(31).wrapping_add(usize::from(*byte));
+            (*byte == b'/').then_some(hash)
+        });
+        hashes.take(2).map(|hash| &self.changed[hash % SLOTS])
+    }
+
+    pub(crate) fn series<S: Send + Sync + 'static>(&self, range: &Range) -> Arc<Series<S>> {
+        let mut ranges = lock(&self.ranges);
+        if let Some(series) = ranges.get(range).and_then(|series| series.upgrade()?.downcast().ok()) {
+            return series;
+        }
+
+        let series = Series::<S>::new();
+        ranges.retain(|_, series| series.strong_count() > 0);
+        ranges.insert(range.clone(), Arc::downgrade(&series) as Weak<Erased>);
+        series
+    }
+
+    /// Keeps a view for the next page of a listing, or releases it after the last. Further listings
+    /// displace one that was abandoned.
+    pub(crate) fn keep<S: Send + Sync + 'static>(&self, view: &Arc<View<S>>, has_next_page: bool) {
+        let mut kept = lock(&self.kept);
+        kept.retain(|other| !std::ptr::addr_eq(Arc::as_ptr(other), Arc::as_ptr(view)));
+        if has_next_page {
+            kept.push_front(view.clone());
+            kept.truncate(KEPT_MAX);
+        }
+    }
+}
+
+impl<S> Series<S> {
+    /// Creates a series that no other reader can find.
+    pub fn new() -> Arc<Series<S>> {
+        Arc::new(Series { views: Mutex::default(), turn: futures::lock::Mutex::default() })
+    }
+
+    pub fn at(&self, revision: i64) -> Option<Arc<View<S>>> {
+        lock(&self.views).get(&revision)?.upgrade()
+    }
+
+    pub fn newest(&self) -> Option<Arc<View<S>>> {
+        lock(&self.views).values().rev().find_map(Weak::upgrade)
+    }
+
+    /// Returns the view of `revision`, which gets `state` unless another reader was faster.
+    pub fn add(self: &Arc<Self>, revision: i64, state: S) -> Arc<View<S>> {
+        let mut views = lock(&self.views);
+        if let Some(view) = views.get(&revision).and_then(Weak::upgrade) {
+            return view;
+        }
+
+        let view = Arc::new(View { state, revision, series: self.clone() });
+        views.retain(|_, view| view.strong_count() > 0);
+        views.insert(revision, Arc::downgrade(&view));
+        view
+    }
+}
+
+impl<S: Clone> View<S> {
+    /// Returns the view after the range's next change, which has `revision`. Calls `apply` only if
+    /// no other reader has that view.
+    pub fn advance<E>(
+        &self,
+        revision: i64,
+        apply: impl FnOnce(&mut S) -> Result<(), E>,
+    ) -> Result<Arc<View<S>>, E> {
+        if let Some(view) = self.series.at(revision) {
+            return Ok(view);
+        }
+
+        let mut state = self.state.clone();
+        apply(&mut state)?;
+        Ok(self.series.add(revision, state))
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    #[test]
+    fn range_is_unchanged_only_between_recorded_revisions_after_its_last_change() {
+        let root = Root::server();
+        let views = Views::new(root.clone(), 5);
+        let web = root.below(&["registry", "web"]);
+        let all = root.starting(&["registry"], "");
+        assert!(!views.is_unchanged(&web, 4, 5), "the changes before the start are unknown");
+
+        views.record(6, [&root.key(&["registry", "db", "alive", "1"])[..], b"registry/web/x"]);
+        assert!(views.is_unchanged(&web, 5, 6) && views.is_unchanged(&web, 6, 5));
+        assert!(!views.is_unchanged(&all, 5, 6));
+        assert!(!views.is_unchanged(&web, 6, 7), "revision 7 is not recorded yet");
+
+        views.record(7, [&root.key(&["registry", "web", "protection"])[..]]);
+        views.record(8, [&root.key(&["lock", "web", "state"])[..]]);
+        assert!(!views.is_unchanged(&web, 6, 8));
+        assert!(views.is_unchanged(&web, 7, 8) && views.is_unchanged(&all, 7, 8));
+
+        views.record_unknown(20);
+        assert!(!views.is_unchanged(&web, 8, 20));
+    }
+
+    #[test]
+    fn readers_share_a_change_and_the_last_one_frees_its_view() {
+        let views = Views::new(Root::server(), 0);
+        let range = Root::server().below(&["registry", "web"]);
+        let early = views.series(&range).add(1, "early");
+        let late = views.series(&range).add(2, "late");
+
+        let first = late.advance(3, |_| Ok::<(), ()>(())).unwrap();
+        let second = early.advance(3, |_| Err("the change was applied twice")).unwrap();
+        assert!(Arc::ptr_eq(&first, &second));
+
+        drop((first, second, late));
+        assert_eq!(views.series::<&str>(&range).newest().unwrap().state, "early");
+        drop(early);
+        assert!(views.series::<&str>(&range).newest().is_none());
+    }
+
+    #[test]
+    fn listings_keep_a_bounded_number_of_views() {
+        let views = Views::new(Root::server(), 0);
+        let series = Series::new();
+        for revision in 0..=KEPT_MAX as i64 {
+            views.keep(&series.add(revision, ()), true);
+        }
+        assert!(series.at(0).is_none());
+
+        views.keep(&series.at(1).unwrap(), false);
+        assert!(series.at(1).is_none() && series.at(2).is_some());
+    }
+}
