@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"maps"
 	"net"
 	"reflect"
 	"strconv"
@@ -49,6 +50,7 @@ func (b builder) Build(target resolver.Target, connection resolver.ClientConn, o
 			found, err = b.client.resolve(ctx, service, notify)
 		}
 		defer found.Close()
+		known := endpointCache{}
 		for {
 			select {
 			case <-ctx.Done():
@@ -56,30 +58,54 @@ func (b builder) Build(target resolver.Target, connection resolver.ClientConn, o
 			case <-changed:
 			}
 			// gRPC tells of an empty state by itself.
-			_ = connection.UpdateState(resolver.State{Endpoints: weightedEndpoints(found.All()), ServiceConfig: config})
+			_ = connection.UpdateState(resolver.State{Endpoints: known.weighted(found.instances()), ServiceConfig: config})
 		}
 	}()
 	return closing(stop), nil
 }
 
-// weightedEndpoints returns one endpoint for each address that receives traffic.
-func weightedEndpoints(instances []Instance) []resolver.Endpoint {
-	var addresses []string
-	weights := map[string]uint64{}
+type hostPort struct {
+	host string
+	port int
+}
+
+// endpointCache keeps the endpoints of the last update, so that a change allocates only its own.
+type endpointCache map[hostPort]*cachedEndpoint
+
+type cachedEndpoint struct {
+	endpoint resolver.Endpoint
+	// weight is that of the endpoint's attribute. sum is that of the update in progress, or else 0.
+	weight, sum uint64
+}
+
+// weighted returns one endpoint for each address that receives traffic.
+func (c endpointCache) weighted(instances []Instance) []resolver.Endpoint {
+	used := make([]*cachedEndpoint, 0, len(instances))
 	for instance, weight := range trafficShares(instances) {
-		address := net.JoinHostPort(strings.Trim(instance.Host, "[]"), strconv.Itoa(instance.Port))
-		if weights[address] == 0 {
-			addresses = append(addresses, address)
+		key := hostPort{strings.Trim(instance.Host, "[]"), instance.Port}
+		cached := c[key]
+		if cached == nil {
+			address := resolver.Address{Addr: net.JoinHostPort(key.host, strconv.Itoa(key.port))}
+			cached = &cachedEndpoint{endpoint: resolver.Endpoint{Addresses: []resolver.Address{address}}}
+			c[key] = cached
 		}
-		weights[address] += weight
+
+		if cached.sum == 0 {
+			used = append(used, cached)
+		}
+		cached.sum += weight
+	}
+	if len(used) < len(c) {
+		maps.DeleteFunc(c, func(_ hostPort, cached *cachedEndpoint) bool { return cached.sum == 0 })
 	}
 
-	var endpoints []resolver.Endpoint
-	for _, address := range addresses {
-		endpoints = append(endpoints, resolver.Endpoint{
-			Addresses:  []resolver.Address{{Addr: address}},
-			Attributes: attributes.New(weighted.Key{}, weights[address]),
-		})
+	endpoints := make([]resolver.Endpoint, len(used))
+	for index, cached := range used {
+		if cached.sum != cached.weight {
+			cached.endpoint.Attributes = attributes.New(weighted.Key{}, cached.sum)
+		}
+		cached.weight, cached.sum = cached.sum, 0
+		endpoints[index] = cached.endpoint
 	}
 	return endpoints
 }

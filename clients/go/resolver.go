@@ -4,9 +4,9 @@ import (
 	"context"
 	"iter"
 	"log/slog"
-	"maps"
 	"math/rand/v2"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -18,10 +18,9 @@ import (
 // Resolver has the routable instances of a service, and keeps them up to date. While no member
 // answers, the instances that were known last remain.
 type Resolver struct {
-	stop  context.CancelFunc
-	lock  sync.Mutex
-	known map[string]Instance
-	// sorted caches the known instances in the order of their IDs. It is nil after a change.
+	stop context.CancelFunc
+	lock sync.Mutex
+	// sorted has the known instances in the order of their IDs. A change replaces the slice.
 	sorted  []Instance
 	heard   moment
 	changed func()
@@ -53,16 +52,10 @@ func (c *Client) resolve(ctx context.Context, service string, changed func()) (*
 // All returns all instances, ordered by ID.
 func (r *Resolver) All() []Instance { return slices.Clone(r.instances()) }
 
-// instances returns the cached list, which must not be changed.
+// instances returns the current list, which must not be changed.
 func (r *Resolver) instances() []Instance {
 	r.lock.Lock()
 	defer r.lock.Unlock()
-
-	if r.sorted == nil {
-		for _, id := range slices.Sorted(maps.Keys(r.known)) {
-			r.sorted = append(r.sorted, r.known[id])
-		}
-	}
 	return r.sorted
 }
 
@@ -108,9 +101,9 @@ func (r *Resolver) Close() { r.stop() }
 // follow starts every stream with a snapshot. A revision to resume from could belong to a history
 // that the cluster has lost.
 func (r *Resolver) follow(ctx context.Context, c *Client, service string, first chan<- error) {
-	var snapshot map[string]Instance
+	var snapshot []Instance
 	request := func() (proto.Message, error) {
-		snapshot = map[string]Instance{}
+		snapshot = nil
 		return &wire.WatchInstancesRequest{
 			Services: &wire.ServiceRange{Which: &wire.ServiceRange_Service{Service: service}},
 			Selector: &wire.InstanceSelector{Routable: true},
@@ -120,23 +113,18 @@ func (r *Resolver) follow(ctx context.Context, c *Client, service string, first 
 	handle := func(told *wire.WatchInstancesResponse) error {
 		switch event := told.GetEvent().(type) {
 		case *wire.WatchInstancesResponse_Reset_:
-			snapshot = map[string]Instance{}
+			snapshot = nil
 			return nil
 		case *wire.WatchInstancesResponse_SnapshotPart_:
-			add(snapshot, event.SnapshotPart.GetInstances())
+			snapshot = upsert(snapshot, event.SnapshotPart.GetInstances())
 			return nil
 		case *wire.WatchInstancesResponse_SnapshotEnd_:
-			r.update(func() { r.known = snapshot })
+			r.update(snapshot)
 			snapshot = nil
 		case *wire.WatchInstancesResponse_Delta_:
-			r.update(func() {
-				add(r.known, event.Delta.GetUpserts())
-				for _, removal := range event.Delta.GetRemovals() {
-					delete(r.known, removal.GetId())
-				}
-			})
+			r.update(applyDelta(r.instances(), event.Delta))
 		case *wire.WatchInstancesResponse_Bookmark_:
-			r.update(func() {})
+			r.update(r.instances())
 		default:
 			return nil
 		}
@@ -160,16 +148,30 @@ func (r *Resolver) follow(ctx context.Context, c *Client, service string, first 
 	}
 }
 
-// update changes the known instances in place, and records that the registry was heard.
-func (r *Resolver) update(change func()) {
+// update replaces the known instances, and records that the registry was heard.
+func (r *Resolver) update(sorted []Instance) {
 	r.lock.Lock()
 	defer r.lock.Unlock()
-
-	change()
-	r.sorted, r.heard = nil, now()
+	r.sorted, r.heard = sorted, now()
 }
 
-func add(known map[string]Instance, instances []*wire.Instance) {
+// applyDelta returns a changed copy of a sorted list.
+func applyDelta(sorted []Instance, delta *wire.WatchInstancesResponse_Delta) []Instance {
+	changed := make([]Instance, 0, len(sorted)+len(delta.GetUpserts()))
+	changed = upsert(append(changed, sorted...), delta.GetUpserts())
+
+	for _, removal := range delta.GetRemovals() {
+		if index, isKnown := slices.BinarySearchFunc(changed, removal.GetId(), compareID); isKnown {
+			changed = slices.Delete(changed, index, index+1)
+		}
+	}
+	return changed
+}
+
+func compareID(instance Instance, id string) int { return strings.Compare(instance.ID, id) }
+
+// upsert adds instances to a sorted list, in place.
+func upsert(sorted []Instance, instances []*wire.Instance) []Instance {
 	for _, instance := range instances {
 		own := instance.GetRegistration()
 		found := Instance{
@@ -180,6 +182,12 @@ func add(known map[string]Instance, instances []*wire.Instance) {
 		if len(own.GetEndpoints()) > 0 {
 			found.Host, found.Port = own.GetEndpoints()[0].GetHost(), int(own.GetEndpoints()[0].GetPort())
 		}
-		known[own.GetId()] = found
+
+		if index, isKnown := slices.BinarySearchFunc(sorted, found.ID, compareID); isKnown {
+			sorted[index] = found
+		} else {
+			sorted = slices.Insert(sorted, index, found)
+		}
 	}
+	return sorted
 }
