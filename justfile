@@ -127,7 +127,7 @@ bench-slow-disk *flags:
         "${CARGO_TARGET_DIR:-target}/release/tenured,${TENURE_PEERS:-$HOME/.cache/tenure-peers}/etcd-3.7.4/etcd"
 
 # Loads three members and kills their leader; bench/go/capacity/README.md describes the scenarios.
-bench-capacity scenarios="locks patroni registry" *flags:
+bench-capacity scenarios="locks patroni registry watchers" *flags:
     cargo build --release --bin tenured
     go build -C bench/go -o ../../target/release/tenure-capacity ./capacity
     status=0; for scenario in {{ scenarios }}; do \

@@ -74,7 +74,7 @@ func runHooked(ctx context.Context, t *testing.T, arguments string, before func(
 }
 
 func TestScenariosLoseNothing(t *testing.T) {
-	for _, arguments := range []string{"locks --clients 7", "patroni", "registry", "registry --heartbeats batched"} {
+	for _, arguments := range []string{"locks --clients 7", "patroni", "registry", "registry --heartbeats batched", "watchers"} {
 		t.Run(arguments, func(t *testing.T) {
 			t.Parallel()
 			found, err := runHooked(t.Context(), t, "--scenario "+arguments, func(context.Context, *cluster) error { return nil })

@@ -74,7 +74,7 @@ func exitOn(err error) {
 func parse(arguments []string) (options, error) {
 	var o options
 	flags := flag.NewFlagSet("capacity", flag.ContinueOnError)
-	flags.StringVar(&o.scenario, "scenario", "", "locks, patroni or registry")
+	flags.StringVar(&o.scenario, "scenario", "", "locks, patroni, registry or watchers")
 	flags.StringVar(&o.server, "server", "tenured", "the server program")
 	flags.StringVar(&o.dir, "dir", os.TempDir(), "where the members' temporary directory is created")
 	flags.Float64Var(&o.scale, "scale", 1, "fraction of the full size")
@@ -121,6 +121,8 @@ func newScenario(o options) (scenario, error) {
 		return newPatroni(o), nil
 	case "registry":
 		return newRegistry(o), nil
+	case "watchers":
+		return newWatchers(o), nil
 	}
-	return nil, fmt.Errorf("--scenario must be locks, patroni or registry, got %q", o.scenario)
+	return nil, fmt.Errorf("--scenario must be locks, patroni, registry or watchers, got %q", o.scenario)
 }
