@@ -26,7 +26,8 @@ pub(super) struct Services {
 struct Service {
     routable: usize,
     warnings: usize,
-    /// Starting, or drained or in maintenance on purpose.
+    starting: usize,
+    /// Drained or in maintenance on purpose.
     withdrawn: usize,
     /// Critical instances that were drained afterwards. That excuses them, but no outage.
     drained_failures: usize,
@@ -114,8 +115,10 @@ impl Services {
         let drained_unix_ms = record.drain.as_ref().map(|drain| drain.since_unix_ms);
         if is_failing && !record.maintenance && drained_unix_ms > Some(since_unix_ms) {
             service.drained_failures += 1;
-        } else if record.drain.is_some() || record.maintenance || is_starting && !is_failing {
+        } else if record.drain.is_some() || record.maintenance {
             service.withdrawn += 1;
+        } else if is_starting && !is_failing {
+            service.starting += 1;
         } else if is_failing {
             let failed = FailedInstance { hosts, since_unix_ms, is_lost };
             service.failing.insert(registration.id.clone(), failed);
@@ -200,21 +203,28 @@ impl Service {
 
     /// Returns the service's most urgent problem.
     fn problem(&self, name: &str) -> Option<Problem> {
-        let Service { routable, warnings, withdrawn, drained_failures, min_available, .. } = *self;
+        let Service { routable, warnings, starting, withdrawn, drained_failures, min_available, .. } = *self;
         if let Some(Protection { lost, instances, since_unix_ms, .. }) = self.protection {
             let predicate =
                 format!("keeps silent instances in rotation: {lost} of {instances} went silent at once");
             return Some(Problem::new(Code::ServiceProtected, name, predicate).since(since_unix_ms));
         }
 
-        let instances = routable + withdrawn + drained_failures + self.failing.len();
+        let instances = routable + starting + withdrawn + drained_failures + self.failing.len();
         let has_failures = !self.failing.is_empty();
         let is_expected = withdrawn == 0 && (min_available > 0 || self.has_failed_earlier);
         let traffic = || format!("{routable} of {instances} instances can receive traffic");
 
-        let (code, predicate) = if routable == 0 && (has_failures || drained_failures > 0 || is_expected) {
+        let (code, predicate) = if routable == 0 && starting > 0 {
+            (
+                Code::ServiceDown,
+                format!("has no instance that can receive traffic: {starting} still starting"),
+            )
+        } else if routable == 0 && (has_failures || drained_failures > 0 || is_expected) {
             (Code::ServiceDown, "has no instance that can receive traffic".to_owned())
-        } else if routable < min_available && (has_failures || routable + withdrawn < min_available) {
+        } else if routable < min_available
+            && (has_failures || routable + starting + withdrawn < min_available)
+        {
             (Code::ServiceBelowMinimum, format!("is below its minimum of {min_available}: {}", traffic()))
         } else if has_failures {
             (Code::ServiceDegraded, format!("is degraded: {}", traffic()))

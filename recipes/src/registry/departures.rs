@@ -11,7 +11,7 @@ use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use tenure_proto::tenure::v1::InstanceRecord;
 
-use super::instance::{StoredInstance, add_failures, first_pass_unix_ms};
+use super::instance::{StoredInstance, add_failures, first_pass_unix_ms, weight};
 use super::keys::InstanceKey;
 use super::transition::Transition;
 use super::{Attempts, Registry};
@@ -178,7 +178,24 @@ fn can_replace(newcomer: &InstanceRecord, departed: &InstanceRecord) -> bool {
     // An orderly stop that no instance follows soon has made the service smaller.
     let is_late = !departed.failed && newcomer.joined_unix_ms.saturating_sub(left_unix_ms) > HANDOVER_MS;
 
-    id_of(newcomer) != id_of(departed) && is_free && !is_sibling && !is_early && !is_late
+    id_of(newcomer) != id_of(departed)
+        && is_free
+        && !is_sibling
+        && !is_early
+        && !is_late
+        && can_take_traffic(newcomer, departed)
+}
+
+/// Returns whether `newcomer` receives the traffic that `departed` did. The version, the zone and
+/// labels with other values may differ, because ordinary deployments change them.
+fn can_take_traffic(newcomer: &InstanceRecord, departed: &InstanceRecord) -> bool {
+    tags(newcomer).eq(tags(departed)) && (weight(newcomer) > 0 || weight(departed) == 0)
+}
+
+/// Returns the names of the labels that are empty or `true`, in order.
+fn tags(record: &InstanceRecord) -> impl Iterator<Item = &String> {
+    let labels = record.registration.iter().flat_map(|registration| &registration.labels);
+    labels.filter(|(_, value)| value.is_empty() || value.eq_ignore_ascii_case("true")).map(|(name, _)| name)
 }
 
 /// Returns the time of the last heartbeat of an instance whose silence was noticed at the given time.

@@ -167,9 +167,10 @@ function entryTable(redraw, actor) {
     key: ({ kind, revision, id, token }) => `${kind} ${revision} ${token} ${id}`,
     hidesEmptyColumns: true,
     rows: 20,
-    filter: { prefix: "history-", label: `Search by ${actor.toLowerCase()}, state or reason`, text: (entry) => `${actorOf(entry)} ${entry.state} ${entry.reason ?? ""}` },
+    filter: { prefix: "history-", label: `Search by ${actor.toLowerCase()}, state or reason`, text: (entry) => `${actorOf(entry)} ${entry.version ?? ""} ${entry.state} ${entry.reason ?? ""}` },
     columns: [
       { title: actor, class: "name", cell: actorOf },
+      { title: "Version", class: "tight", cell: ({ version }) => version },
       { title: "Started", class: "tight", cell: ({ start_unix_ms }) => time(start_unix_ms, "earlier") },
       { title: "Duration", class: "tight", cell: length },
       { title: "Status", class: "bare tight", cell: (entry) => state(entryKind(entry), `${word(entry.state)}${entry.attempt > 1 ? `, attempt ${entry.attempt}` : ""}`) },

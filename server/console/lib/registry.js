@@ -178,7 +178,7 @@ export function instanceStates({ health, drain, maintenance, stale, routable, sh
   if (absent) return ["failed and gone"];
   const drained = drain && (drain.over ? "drained" : "draining");
   const reported = `${stale ? "last reported " : ""}${word(health, "HEALTH_")}`;
-  return [reported, drained, maintenance && "in maintenance", stale && "stale", routable && share === 0 && "weight 0"].filter(Boolean);
+  return [reported, drained, maintenance && "in maintenance", stale && "silent", routable && share === 0 && "weight 0"].filter(Boolean);
 }
 
 /**

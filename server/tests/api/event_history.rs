@@ -28,8 +28,7 @@ fn start_run(caller: &Caller, name: &str, slot: i64) -> Value {
 }
 
 fn register(caller: &Caller, sequence: i64, health: &str, note: &str) {
-    let registration =
-        json!({"service": "web", "id": "a", "incarnation": 1, "sequence": sequence, "ttl_s": 600});
+    let registration = json!({"service": "web", "id": "a", "incarnation": 1, "sequence": sequence, "ttl_s": 600, "version": "1.4"});
     caller.call(
         "/v1/registry/register",
         &json!({"registration": registration, "health": health, "note": note}),
@@ -141,6 +140,7 @@ fn runs_and_instances_are_recorded_in_a_full_store_and_shown_by_permission() {
     );
     let states = caller.call(LIST, &json!({"name": "web"}))["entries"].take();
     assert_eq!(states[2]["end_unix_ms"], states[1]["start_unix_ms"]);
+    assert!(states.as_array().unwrap().iter().all(|state| state["version"] == "1.4"), "{states}");
 
     enable_authentication(&caller, &[("ann", &[("/_tenure/lock/job/", "/_tenure/lock/job0")])]);
     let ann = caller.login("ann");

@@ -56,7 +56,7 @@ def harmless_events(stage: Stage) -> dict[str, str]:
     stage.register("single", "host-0")
     stage.stop("single", "host-0")
     stage.register("single", "host-0", health="STARTING")
-    stage.expect()
+    stage.expect("service-down single")
     stage.stop("single", "host-0")
 
     # Scaling, and a drained reboot.

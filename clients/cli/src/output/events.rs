@@ -30,6 +30,8 @@ pub const ENTRIES: Table<HistoryEntry> = Table(&[
     Column::json("revision", |entry| json!(entry.revision)),
     Column::json("epoch", |entry: &HistoryEntry| json!(entry.epoch))
         .only(|entry| entry.kind() == Kind::Election),
+    Column::json("version", |entry: &HistoryEntry| json!(entry.version))
+        .only(|entry| entry.kind() == Kind::Service),
     Column::json("slot", |entry: &HistoryEntry| json!(entry.slot)).only(is_run),
     Column::json("attempt", |entry: &HistoryEntry| json!(entry.attempt)).only(is_run),
     Column::json("exitCode", |entry: &HistoryEntry| json!(entry.exit_code)).only(is_run),
@@ -239,6 +241,7 @@ fn who(entry: &HistoryEntry) -> String {
         Kind::Lock | Kind::Job if !host.is_empty() && !pid.is_empty() => format!("{host}:{pid}"),
         Kind::Lock if !host.is_empty() => format!("{host}/{id}"),
         Kind::Job => if host.is_empty() { "?" } else { host }.to_owned(),
+        Kind::Service if !entry.version.is_empty() => format!("{id} ({})", entry.version),
         _ => id.clone(),
     }
 }

@@ -306,7 +306,7 @@ fn state(instance: &Instance) -> &'static str {
         Some(drain) if drain.over => "drained",
         Some(_) => "draining",
         None if instance.maintenance => "maintenance",
-        None if instance.stale => "stale",
+        None if instance.stale => "silent",
         None => "-",
     }
 }

@@ -357,7 +357,7 @@ fn stop_during_a_start_is_a_failure_only_if_the_instance_says_so() {
         for _ in 0..2 {
             fixture.heartbeat(["0".to_owned()], Health::Critical);
         }
-        assert_eq!((fixture.healths()["0"].0, codes(&fixture)), (Health::Critical, vec![]));
+        assert_eq!((fixture.healths()["0"].0, codes(&fixture)), (Health::Critical, vec![Code::ServiceDown]));
 
         if reports_failure {
             fixture.register_as(request(1, Health::Critical));
@@ -365,6 +365,67 @@ fn stop_during_a_start_is_a_failure_only_if_the_instance_says_so() {
         stop(&fixture, "0");
         assert_eq!(codes(&fixture), expected);
     }
+}
+
+#[test]
+fn starting_instances_excuse_a_shortage_only_while_another_serves() {
+    let mut fixture = Fixture::with_reconciler();
+    fixture.set_policy(ServicePolicy { min_available: 2, ..ServicePolicy::default() });
+    for id in ["0", "1"] {
+        report(&mut fixture, id, Health::Starting);
+    }
+    assert_eq!(codes(&fixture), [Code::ServiceDown]);
+
+    fixture.set("0", Change::Maintenance(true), true);
+    assert_eq!(codes(&fixture), [Code::ServiceDown], "the other one was not withdrawn");
+    fixture.set("1", Change::Maintenance(true), true);
+    assert_eq!(codes(&fixture), []);
+
+    for id in ["0", "1"] {
+        fixture.set(id, Change::Maintenance(false), true);
+    }
+    fixture.heartbeat(["0".to_owned()], Health::Passing);
+    assert_eq!((fixture.routable(), codes(&fixture)), (1, vec![]));
+}
+
+#[test]
+fn newcomer_replaces_a_failed_instance_only_if_it_can_take_its_traffic() {
+    let described = |id: &str, labels: &[(&str, &str)], weight: u32| Registration {
+        labels: labels.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect(),
+        weight: Some(weight),
+        version: id.into(),
+        zone: id.into(),
+        ..instance(id, 1)
+    };
+    let cases: [(&[(&str, &str)], u32, u32, bool); _] = [
+        (&[("eu", ""), ("commit", "abc")], 100, 5, true),
+        (&[("eu", "true")], 0, 0, true),
+        (&[("eu", "")], 100, 0, false),
+        (&[], 100, 100, false),
+        (&[("eu", "false")], 100, 100, false),
+        (&[("eu", ""), ("canary", "")], 100, 100, false),
+    ];
+
+    for (labels, failed_weight, weight, replaces) in cases {
+        let mut fixture = Fixture::with_reconciler();
+        fixture.register(described("0", &[("eu", "")], failed_weight));
+        fixture.advance(EXPIRY);
+        fixture.register(described("1", labels, weight));
+
+        let expected = if replaces { vec![] } else { vec![Code::ServiceDegraded] };
+        assert_eq!(codes(&fixture), expected, "{labels:?}, weights {failed_weight} and {weight}");
+    }
+}
+
+#[test]
+fn spare_replaces_a_failed_instance_once_it_has_a_weight() {
+    let mut fixture = Fixture::with_reconciler();
+    crash(&mut fixture, SERVICE);
+    fixture.register(Registration { weight: Some(0), ..instance("1", 1) });
+    assert_eq!(codes(&fixture), [Code::ServiceDegraded]);
+
+    fixture.set("1", Change::Weight(100), false);
+    assert_eq!(codes(&fixture), []);
 }
 
 #[test]

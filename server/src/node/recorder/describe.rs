@@ -313,15 +313,17 @@ fn instance(name: &str, id: &str, kv: &KeyValue) -> HistoryEntry {
         (None, Health::Unspecified | Health::Lost) => (State::Unspecified, ""),
     };
 
+    let registration = record.registration.unwrap_or_default();
     HistoryEntry {
         reason: reason.to_owned(),
+        version: registration.version,
         revision: kv.mod_revision,
         start_unix_ms: record
             .drain
             .as_ref()
             .filter(|_| !record.silent)
             .map_or(record.health_since_unix_ms, |drain| drain.since_unix_ms),
-        ..entry(Kind::Service, name, state, id, &record.registration.unwrap_or_default().labels)
+        ..entry(Kind::Service, name, state, id, &registration.labels)
     }
 }
 
