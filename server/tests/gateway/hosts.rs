@@ -10,7 +10,11 @@ use crate::api::tls::send_https;
 
 const OWN: [&str; 6] =
     ["127.0.0.1:1", "10.0.0.1", "[::1]:2379", "localhost", "Member.test:1", "member.test."];
-const ACCEPTED: [u16; 6] = [200, 404, 200, 200, 200, 200];
+const OK: u16 = 200;
+const FORBIDDEN: u16 = 403;
+const NO_SUCH_KEY: u16 = 404;
+const MISDIRECTED: u16 = 421;
+const ACCEPTED: [u16; 6] = [OK, NO_SUCH_KEY, OK, OK, OK, OK];
 
 fn start(flags: &[&str]) -> Server {
     Server::start_with(&[&["--enable-v2", "--advertise-client-urls=http://member.test:2379"], flags].concat())
@@ -28,10 +32,10 @@ fn statuses(host: &str, send: impl Fn(Request<'_>) -> u16) -> [u16; 6] {
 
 #[test]
 fn whitelist_adds_to_the_members_own_names() {
-    let by_default = [421, 421, 421, 200, 200, 403];
+    let by_default = [MISDIRECTED, MISDIRECTED, MISDIRECTED, OK, OK, FORBIDDEN];
     for (flags, service, foreign) in [
         (&[][..], by_default, by_default),
-        (&["--host-whitelist=other,Service.test:80"], ACCEPTED, [421; 6]),
+        (&["--host-whitelist=other,Service.test:80"], ACCEPTED, [MISDIRECTED; 6]),
         (&["--host-whitelist=*"], ACCEPTED, ACCEPTED),
     ] {
         let server = start(flags);

@@ -462,8 +462,10 @@ fn cutover_fails_while_a_hidden_key_of_etcd_is_written() {
 #[ignore = "needs etcd from .ci/peers.sh"]
 fn migration_accounts_for_the_v2_index_and_users_of_etcd() {
     let source = start_v2_etcd();
-    let index =
-        (0..50).filter_map(|_| send(&source, "PUT", "/_locks/k?value=1")["modifiedIndex"].as_u64()).max();
+    let index = (0..50)
+        .filter_map(|_| send(&source, "PUT", "/_locks/k?value=1")["modifiedIndex"].as_u64())
+        .max()
+        .unwrap();
     for line in ["user add root:of-root", "auth enable"] {
         let mut command = etcdctl(OLD);
         command.env("ETCDCTL_API", "2").args(["--endpoints", &format!("http://{}", source.address())]);
@@ -475,7 +477,7 @@ fn migration_accounts_for_the_v2_index_and_users_of_etcd() {
     assert!(target.err(&migrate).1.contains("check --from-user"));
     let text = target.ok(&format!("{migrate} --from-user root:of-root"));
     assert!(text.ends_with("except for the v2 users root\n"), "{text}");
-    assert!(send(&target, "GET", "/_locks/k")["modifiedIndex"].as_u64() > index);
+    assert!(send(&target, "GET", "/_locks/k")["modifiedIndex"].as_u64().unwrap() > index);
 
     let back = printed(&start_v2_etcd().run(&format!("migrate --from {} --once", target.address())));
     assert!(back.contains("restore erases etcd's v2 keys") && back.contains("v2 index goes back"), "{back}");

@@ -383,7 +383,10 @@ fn liveness_needs_neither_a_quorum_nor_a_login() {
     let endpoints = format!("{},unix://{}", server.endpoint(), socket.display());
     let live = || tenure(&["endpoint", "health", "--live", "--user", "nobody", "--endpoints", &endpoints]);
     until("the member is alive", || live().status.success());
-    assert_eq!(run_err(&["endpoint", "health", "--endpoints", &server.endpoint()]).0, 1);
+    // In its first seconds, a member holds calls back in case its start is about to end.
+    until("the member is reported as unhealthy", || {
+        run_err(&["endpoint", "health", "--endpoints", &server.endpoint()]).0 == 1
+    });
 
     // A second member starts although the socket is taken, and its peer port does not pass for a live one.
     let other = Server::start_with(&[&server.launch.extra_flags[0]]);

@@ -103,6 +103,10 @@ async fn documented_commands_continue_from_a_survivor() {
     client(&members[0]).put("kept", "value", 0).await;
     destroy(&mut members[1..]);
 
+    // The page's third step has no command.
+    for member in &mut members {
+        member.launch.extra_flags.push("--initial-cluster-state=wait".to_owned());
+    }
     follow("Continue from one survivor", &mut members, backups.path());
     assert_eq!(client(&members[2]).get_all().await.kvs[0].key, b"kept"[..]);
 }
