@@ -304,10 +304,9 @@ PAGES = {
             BUILD: Serve(),
             "from tenure import": Program("written under token"),
             "flowchart": Skip("it is a diagram"),
-            "cargo build --release": Skip("`just release --quick` makes this build"),
+            "docker build": Skip("it needs Docker, and the release's checks run the image"),
             "cargo test": Skip("the step `test` of .ci/run runs this command"),
         },
-        needs_member=False,
         environment={"PYTHONPATH": str(ROOT / "clients/python/src")},
     ),
     "docs/getting-started.md": Page(

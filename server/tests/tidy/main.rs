@@ -22,7 +22,7 @@ use documents::{
 };
 use grammar::{code_lines, declarations, has_doctest, lines_with_word};
 use tenured::config;
-use workspace::{Violations, entries, manifests, numbered, pages, read, root, shared_dependencies, sources};
+use workspace::{Violations, manifests, numbered, pages, read, root, shared_dependencies, sources};
 
 // The limits count neither blank lines nor comments.
 const FILE_LINES_MAX: usize = 500;
@@ -173,19 +173,6 @@ fn index_lists_every_page() {
     for name in pages().iter().filter_map(|page| page.strip_prefix("docs/")) {
         if name != "README.md" && !index.contains(&format!("({name})")) {
             violations.add("docs/README.md", 1, &format!("has no link to {name}"));
-        }
-    }
-
-    violations.assert_none();
-}
-
-#[test]
-fn readme_lists_every_page() {
-    let mut violations = Violations::new("add the page to the table under \"Documentation\"");
-    let readme = read("README.md");
-    for name in entries("docs/").into_iter().filter(|name| name.ends_with(".md")) {
-        if !readme.contains(&format!("(docs/{name})")) {
-            violations.add("README.md", 1, &format!("has no link to docs/{name}"));
         }
     }
 

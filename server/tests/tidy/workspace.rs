@@ -66,7 +66,7 @@ pub fn read(path: &str) -> String {
 
 /// Returns the names in a folder, with a slash after those of folders. Hidden files and the output
 /// of builds and servers are left out.
-pub fn entries(folder: &str) -> Vec<String> {
+fn entries(folder: &str) -> Vec<String> {
     let mut names = Vec::new();
     for entry in fs::read_dir(root().join(folder)).unwrap() {
         let entry = entry.unwrap();
