@@ -174,6 +174,27 @@ fn removal_of_an_instance_that_has_not_recovered_from_a_failure_is_listed_once()
 }
 
 #[test]
+fn change_of_the_version_and_replacement_of_a_lost_instance_are_listed() {
+    let server = Server::start();
+    let caller = Caller::anonymous(&server);
+    let session = caller.open_session();
+    for (sequence, version) in [(1, "1.0"), (2, "2.0")] {
+        let registration = json!({
+            "service": "web", "id": "old", "incarnation": 1, "session": session, "sequence": sequence, "version": version,
+        });
+        caller.call("/v1/registry/register", &json!({"registration": registration}));
+    }
+    let entries = || story(&caller, json!({"name": "web"}));
+    assert_eq!(entries(), ["web PASSING registered", "web PASSING changed its version"]);
+
+    caller.call("/v3/lease/revoke", &json!({"ID": session}));
+    eventually("the loss", TIMEOUT, || (entries().len() == 3).then_some(()));
+    register(&caller, 1, "HEALTH_PASSING", "");
+    let last = eventually("the replacement", TIMEOUT, || entries().into_iter().nth(4));
+    assert_eq!(last, "web DEREGISTERED another instance has replaced it");
+}
+
+#[test]
 fn instance_that_a_protection_keeps_is_listed_as_silent() {
     let server = Server::start();
     let caller = Caller::anonymous(&server);

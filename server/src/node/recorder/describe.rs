@@ -171,6 +171,9 @@ impl Reader<'_> {
         let tombstone = self.get_internal(&["registry", name, "tombstone", id]);
         let reason = if tombstone.is_some_and(|kv| decode::<Tombstone>(&kv).by_operator) {
             "removed by an operator"
+        } else if self.get_internal(&["registry", name, "instance", id]).is_some() {
+            // Only a successor ends the failure of an instance that is still listed as lost.
+            "another instance has replaced it"
         } else if before.state() == State::Lost || decode::<InstanceRecord>(previous).failed {
             "it did not return"
         } else {
@@ -187,7 +190,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Returns `None` for a change that leaves the state and the process as they were.
+    /// Returns `None` for a change that leaves the state, the version and the process as they were.
     fn instance_change(
         &self,
         name: &str,
@@ -202,7 +205,8 @@ impl Reader<'_> {
             return (!has_failed).then(|| self.removal(name, id, change, previous));
         }
 
-        let previous_state = instance(name, id, previous).state();
+        let before = instance(name, id, previous);
+        let previous_state = before.state();
         let kv = change.event.key_value();
         let incarnation = |kv| decode::<InstanceRecord>(kv).registration.map(|own| own.incarnation);
 
@@ -210,6 +214,8 @@ impl Reader<'_> {
         let mut default_reason = "";
         if incarnation(&kv) != incarnation(previous) {
             default_reason = if kv.version == 1 { "registered" } else { "registered again" };
+        } else if entry.version != before.version {
+            default_reason = "changed its version";
         } else if entry.state() == previous_state {
             return None;
         }
