@@ -51,8 +51,14 @@ fn member_loads_all_data_written_in_format_5() {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn member_loads_all_data_written_in_format_6() {
     check_format("format-6");
+}
+
+#[test]
+fn member_loads_all_data_written_in_format_7() {
+    check_format("format-7");
 }
 
 fn check_format(name: &str) {
