@@ -79,7 +79,7 @@ type cachedEndpoint struct {
 }
 
 // weighted returns one endpoint for each address that receives traffic.
-func (c endpointCache) weighted(instances []Instance) []resolver.Endpoint {
+func (c endpointCache) weighted(instances []*Instance) []resolver.Endpoint {
 	used := make([]*cachedEndpoint, 0, len(instances))
 	for instance, weight := range trafficShares(instances) {
 		key := hostPort{strings.Trim(instance.Host, "[]"), instance.Port}

@@ -21,7 +21,7 @@ type Resolver struct {
 	stop context.CancelFunc
 	lock sync.Mutex
 	// sorted has the known instances in the order of their IDs. A change replaces the slice.
-	sorted  []Instance
+	sorted  []*Instance
 	heard   moment
 	changed func()
 }
@@ -50,10 +50,17 @@ func (c *Client) resolve(ctx context.Context, service string, changed func()) (*
 }
 
 // All returns all instances, ordered by ID.
-func (r *Resolver) All() []Instance { return slices.Clone(r.instances()) }
+func (r *Resolver) All() []Instance {
+	sorted := r.instances()
+	all := slices.Grow([]Instance(nil), len(sorted))
+	for _, instance := range sorted {
+		all = append(all, *instance)
+	}
+	return all
+}
 
 // instances returns the current list, which must not be changed.
-func (r *Resolver) instances() []Instance {
+func (r *Resolver) instances() []*Instance {
 	r.lock.Lock()
 	defer r.lock.Unlock()
 	return r.sorted
@@ -73,17 +80,17 @@ func (r *Resolver) Pick() (picked Instance, ok bool) {
 	for instance, weight := range trafficShares(r.instances()) {
 		sum += weight
 		if rand.Uint64N(sum) < weight {
-			picked = instance
+			picked = *instance
 		}
 	}
 	return picked, sum > 0
 }
 
 // trafficShares yields the instances that receive traffic, each with its positive weight.
-func trafficShares(routable []Instance) iter.Seq2[Instance, uint64] {
-	hasWeights := slices.ContainsFunc(routable, func(instance Instance) bool { return instance.Weight > 0 })
+func trafficShares(routable []*Instance) iter.Seq2[*Instance, uint64] {
+	hasWeights := slices.ContainsFunc(routable, func(instance *Instance) bool { return instance.Weight > 0 })
 
-	return func(yield func(Instance, uint64) bool) {
+	return func(yield func(*Instance, uint64) bool) {
 		for _, instance := range routable {
 			if hasWeights && instance.Weight == 0 {
 				continue
@@ -101,7 +108,7 @@ func (r *Resolver) Close() { r.stop() }
 // follow starts every stream with a snapshot. A revision to resume from could belong to a history
 // that the cluster has lost.
 func (r *Resolver) follow(ctx context.Context, c *Client, service string, first chan<- error) {
-	var snapshot []Instance
+	var snapshot []*Instance
 	request := func() (proto.Message, error) {
 		snapshot = nil
 		return &wire.WatchInstancesRequest{
@@ -149,15 +156,15 @@ func (r *Resolver) follow(ctx context.Context, c *Client, service string, first 
 }
 
 // update replaces the known instances, and records that the registry was heard.
-func (r *Resolver) update(sorted []Instance) {
+func (r *Resolver) update(sorted []*Instance) {
 	r.lock.Lock()
 	defer r.lock.Unlock()
 	r.sorted, r.heard = sorted, now()
 }
 
 // applyDelta returns a changed copy of a sorted list.
-func applyDelta(sorted []Instance, delta *wire.WatchInstancesResponse_Delta) []Instance {
-	changed := make([]Instance, 0, len(sorted)+len(delta.GetUpserts()))
+func applyDelta(sorted []*Instance, delta *wire.WatchInstancesResponse_Delta) []*Instance {
+	changed := make([]*Instance, 0, len(sorted)+len(delta.GetUpserts()))
 	changed = upsert(append(changed, sorted...), delta.GetUpserts())
 
 	for _, removal := range delta.GetRemovals() {
@@ -168,13 +175,13 @@ func applyDelta(sorted []Instance, delta *wire.WatchInstancesResponse_Delta) []I
 	return changed
 }
 
-func compareID(instance Instance, id string) int { return strings.Compare(instance.ID, id) }
+func compareID(instance *Instance, id string) int { return strings.Compare(instance.ID, id) }
 
 // upsert adds instances to a sorted list, in place.
-func upsert(sorted []Instance, instances []*wire.Instance) []Instance {
+func upsert(sorted []*Instance, instances []*wire.Instance) []*Instance {
 	for _, instance := range instances {
 		own := instance.GetRegistration()
-		found := Instance{
+		found := &Instance{
 			Service: own.GetService(), ID: own.GetId(), Labels: own.GetLabels(), Zone: own.GetZone(),
 			Version: own.GetVersion(), Weight: instance.GetWeight(),
 			TTL: time.Duration(own.GetTtlS()) * time.Second,

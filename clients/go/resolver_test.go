@@ -22,7 +22,7 @@ func TestDeltasKeepInstancesSortedAndEndpointsCurrent(t *testing.T) {
 		return []*wire.WatchInstancesResponse_Removal{{Id: id}}
 	}
 
-	var sorted []Instance
+	var sorted []*Instance
 	known := endpointCache{}
 	for step, test := range []struct {
 		delta   *delta
@@ -37,7 +37,7 @@ func TestDeltasKeepInstancesSortedAndEndpointsCurrent(t *testing.T) {
 	} {
 		earlier, copied := sorted, slices.Clone(sorted)
 		sorted = applyDelta(sorted, test.delta)
-		if fmt.Sprint(earlier) != fmt.Sprint(copied) {
+		if !slices.Equal(earlier, copied) {
 			t.Errorf("step %d changed a list that a caller may still read", step)
 		}
 
@@ -56,7 +56,7 @@ func TestDeltasKeepInstancesSortedAndEndpointsCurrent(t *testing.T) {
 
 // BenchmarkResolverChange measures the library's work for one change among 1,000 instances.
 func BenchmarkResolverChange(b *testing.B) {
-	var sorted []Instance
+	var sorted []*Instance
 	for port := range uint32(1_000) {
 		sorted = upsert(sorted, []*wire.Instance{wireInstance(fmt.Sprint(port), port, 100)})
 	}
