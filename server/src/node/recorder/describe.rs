@@ -214,10 +214,11 @@ impl Reader<'_> {
         let mut default_reason = "";
         if incarnation(&kv) != incarnation(previous) {
             default_reason = if kv.version == 1 { "registered" } else { "registered again" };
-        } else if entry.version != before.version {
-            default_reason = "changed its version";
         } else if entry.state() == previous_state {
-            return None;
+            if entry.version == before.version {
+                return None;
+            }
+            default_reason = "changed its version";
         }
 
         if entry.reason.is_empty() {

@@ -10,7 +10,7 @@ use tenure_proto::tenure::v1::watch_instances_response::{Bookmark, Event, Reset,
 use tenure_proto::tenure::v1::{Instance, WatchInstancesResponse};
 use tenure_recipes::registry::{Delta, Follow, Update};
 use tenure_state::Revision;
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::time::{Sleep, sleep};
 use tonic::Status;
 
 use crate::api::header::Headers;
@@ -142,7 +142,7 @@ impl InstancesWatch {
         let build = move || WatchInstancesResponse { header, event: Some(event()) };
         let item = reply::budgeted_item(&self.budget, bytes, build).await;
 
-        self.bookmark.as_mut().reset(Instant::now() + BOOKMARK_INTERVAL);
+        self.bookmark.set(sleep(BOOKMARK_INTERVAL));
         item
     }
 }
