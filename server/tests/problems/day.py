@@ -55,8 +55,8 @@ def harmless_events(stage: Stage) -> dict[str, str]:
         stage.register("app-0", host, sessions[host])
     stage.register("single", "host-0")
     stage.stop("single", "host-0")
-    stage.register("single", "host-0", health="STARTING")
-    stage.expect("service-down single")
+    stage.register("single", "host-0")
+    stage.expect()
     stage.stop("single", "host-0")
 
     # Scaling, and a drained reboot.
