@@ -120,7 +120,10 @@ impl Cluster {
                 let mut leading = None;
                 for member in (0..self.members.len()).filter(|member| Some(*member) != former) {
                     let Some(status) = self.status(member).await else { continue };
-                    if status.header.is_some_and(|header| header.member_id == status.leader) {
+                    // A member that does not serve yet may report 0 for both.
+                    if status.leader != 0
+                        && status.header.is_some_and(|header| header.member_id == status.leader)
+                    {
                         leading = leading.max(Some((status.raft_term, member)));
                     }
                 }
