@@ -397,8 +397,8 @@ fn newcomer_replaces_a_failed_instance_only_if_it_can_take_its_traffic() {
         zone: id.into(),
         ..instance(id, 1)
     };
-    let cases: [(&[(&str, &str)], u32, u32, bool); _] = [
-        (&[("eu", ""), ("commit", "abc")], 100, 5, true),
+    let cases = [
+        (&[("eu", ""), ("commit", "abc")][..], 100, 5, true),
         (&[("eu", "true")], 0, 0, true),
         (&[("eu", "")], 100, 0, false),
         (&[], 100, 100, false),
