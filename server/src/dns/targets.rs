@@ -2,7 +2,7 @@
 //!
 //! If not all records fit, a client gets the same subset with every query and from every member,
 //! because proxies such as HAProxy use a truncated response and drop the servers that it omits.
-//! So the targets form a ring in the order of their hashes, and the hash of the client's address
+//! The targets therefore form a ring in the order of their hashes. The hash of a client's address
 //! says where its subset starts. All instances thus receive traffic, and one that comes or goes
 //! changes at most two records of a subset.
 

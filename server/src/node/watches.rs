@@ -41,7 +41,7 @@ pub struct Watches {
     view: Arc<View>,
     hub: Arc<Mutex<Hub>>,
     large: Arc<LargeChanges>,
-    /// What the recipes' readers have decoded, which needs to know of each change.
+    /// The shared views of services and locks. Each applied change is recorded in them.
     views: Arc<Views>,
     /// Notified when the hub has work left for the task.
     unfinished: Arc<Notify>,
