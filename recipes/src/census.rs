@@ -242,26 +242,23 @@ impl KeyEvent {
         KeyEvent::InstanceRemoved,
     ];
 
-    /// Classifies the creation or deletion of a key; changes of a value are not events. Called for
-    /// every change, so it must be fast.
+    /// Classifies the creation or deletion of a key; changes of a value are not events.
     pub fn classify(root: &Root, key: &[u8], created: bool) -> Option<KeyEvent> {
-        let mut segments = key.strip_prefix(root.as_bytes())?.split(|byte| *byte == b'/');
-        let kind = segments.next()?;
-        let _name = segments.next()?;
-
-        let (on_create, on_delete) = match (kind, segments.next(), segments.next()) {
-            (b"session", None, None) => (KeyEvent::SessionOpened, Some(KeyEvent::SessionEnded)),
-            (b"lock", Some(b"holder" | b"upgraded"), Some(_)) => {
+        let (on_create, on_delete) = match InternalKey::parse(root, key)? {
+            InternalKey::Session => (KeyEvent::SessionOpened, Some(KeyEvent::SessionEnded)),
+            InternalKey::Lock(_, LockKey::Holder { .. }) => {
                 (KeyEvent::LockGranted, Some(KeyEvent::LockEnded))
             }
-            (b"lock", Some(b"queue"), Some(_)) => (KeyEvent::LockQueued, None),
-            (b"election", Some(b"term"), Some(b"leader")) => {
+            InternalKey::Lock(_, LockKey::Queued { .. }) => (KeyEvent::LockQueued, None),
+            InternalKey::Election(_, ElectionKey::Leader(_)) => {
                 (KeyEvent::LeaderElected, Some(KeyEvent::LeaderEnded))
             }
-            (b"registry", Some(b"instance"), Some(_)) => {
+            InternalKey::Registry(RegistryKey::Instance { kind: InstanceKey::Instance, .. }) => {
                 (KeyEvent::InstanceRegistered, Some(KeyEvent::InstanceRemoved))
             }
-            (b"registry", Some(b"loss"), Some(_)) => (KeyEvent::InstanceLost, None),
+            InternalKey::Registry(RegistryKey::Instance { kind: InstanceKey::Loss, .. }) => {
+                (KeyEvent::InstanceLost, None)
+            }
             _ => return None,
         };
 

@@ -235,8 +235,8 @@ pub(super) struct LimitFlags {
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "HTTP")]
 pub(super) struct HttpFlags {
-    /// Serve the JSON gateway under /v3/ and /v1/. Does not affect /version, /health, /livez and
-    /// /readyz.
+    /// Serve the JSON gateway under /v3/ and /v1/, and the web console. Does not affect /version,
+    /// /health, /livez and /readyz.
     #[arg(long, default_value = "true", value_name = "BOOL", value_parser = parse_boolean, action = clap::ArgAction::Set)]
     pub enable_grpc_gateway: bool,
     /// Serve etcd's v2 API under /v2/, for clients such as Patroni with an `etcd:` section.

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use super::types::LeaderTerm;
 
-/// The log's side: records what is written and when it becomes durable. Clones share their state.
+/// Lets the Raft log record what it has written and when that becomes durable. Clones share their state.
 #[derive(Clone)]
 pub struct DurabilityRecorder {
     /// Number of truncations so far.

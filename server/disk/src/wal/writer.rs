@@ -364,7 +364,7 @@ impl Active {
         !self.torn && self.end.saturating_add(sectors) <= self.sectors
     }
 
-    /// Returns whether the segment has at most `bytes_max` after `sectors` more sectors.
+    /// Returns whether the segment is not torn, and has at most `bytes_max` after `sectors` more sectors.
     fn fits_within(&self, sectors: u32, bytes_max: u64) -> bool {
         !self.torn && u64::from(self.end.saturating_add(sectors)) * SECTOR as u64 <= bytes_max
     }

@@ -43,7 +43,8 @@ impl Recording {
         Recording { descriptor, ..Recording::default() }
     }
 
-    /// Adds the next bytes of the body. Those after the first message are only counted.
+    /// Adds the next bytes of the body. Those after the first message are only counted, and a large
+    /// message is shrunk once it is complete.
     pub fn push(&mut self, data: &[u8]) {
         let was_complete = self.is_complete();
         self.received = self.received.saturating_add(data.len());
@@ -57,9 +58,14 @@ impl Recording {
 
         // The call may wait for long, when no budget covers its request any more.
         if self.is_complete() && self.bytes.len() > LOGGED_BYTES_MAX {
-            self.filtered = self.filter();
-            self.bytes = self.bytes[..PREFIX_BYTES].to_vec();
+            self.shrink_to_logged_fields();
         }
+    }
+
+    /// Frees the recorded message, and keeps only its prefix and the fields that an entry shows.
+    fn shrink_to_logged_fields(&mut self) {
+        self.filtered = self.filter();
+        self.bytes = self.bytes[..PREFIX_BYTES].to_vec();
     }
 
     /// Returns whether the first message has arrived completely.
