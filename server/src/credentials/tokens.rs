@@ -263,6 +263,15 @@ mod tests {
         let text = issuer.issue(&token(), b"key").unwrap();
         assert_eq!(other.validate(text.as_bytes(), b"key"), Some((Arc::new(token()), LastUse::Recorded)));
         assert!(text.bytes().all(|byte| byte.is_ascii_graphic()), "the token must be a valid header value");
+    }
+
+    #[test]
+    fn use_of_an_old_token_is_recorded_once_on_its_lease() {
+        let clock = Arc::new(ManualClock::starting_at(1_000_000));
+        let issuer = tokens(&clock);
+        let other = tokens(&clock);
+        let text = issuer.issue(&token(), b"key").unwrap();
+        other.validate(text.as_bytes(), b"key").unwrap();
 
         clock.advance(HOUR.as_millis() as u64);
         let last_use = |member: &Tokens| member.validate(text.as_bytes(), b"key").unwrap().1;

@@ -460,26 +460,45 @@ fn cutover_fails_while_a_hidden_key_of_etcd_is_written() {
 
 #[test]
 #[ignore = "needs etcd from .ci/peers.sh"]
-fn migration_accounts_for_the_v2_index_and_users_of_etcd() {
+fn migration_continues_above_the_v2_index_of_etcd() {
     let source = start_v2_etcd();
     let index = (0..50)
         .filter_map(|_| send(&source, "PUT", "/_locks/k?value=1")["modifiedIndex"].as_u64())
         .max()
         .unwrap();
+
+    let target = Single::start(&["--enable-v2", "--revision-skip=10"]);
+    target.ok(&format!("migrate --from {} --once", source.address()));
+    assert!(send(&target, "GET", "/_locks/k")["modifiedIndex"].as_u64().unwrap() > index);
+}
+
+#[test]
+#[ignore = "needs etcd from .ci/peers.sh"]
+fn migration_names_the_v2_users_that_it_leaves_out() {
+    let source = start_v2_etcd();
+    send(&source, "PUT", "/k?value=1");
     for line in ["user add root:of-root", "auth enable"] {
         let mut command = etcdctl(OLD);
         command.env("ETCDCTL_API", "2").args(["--endpoints", &format!("http://{}", source.address())]);
         assert!(command.args(line.split(' ')).output().unwrap().status.success());
     }
 
-    let target = Single::start(&["--enable-v2", "--revision-skip=10"]);
+    let target = Single::start(&["--enable-v2"]);
     let migrate = format!("migrate --from {} --once", source.address());
     assert!(target.err(&migrate).1.contains("check --from-user"));
     let text = target.ok(&format!("{migrate} --from-user root:of-root"));
     assert!(text.ends_with("except for the v2 users root\n"), "{text}");
-    assert!(send(&target, "GET", "/_locks/k")["modifiedIndex"].as_u64().unwrap() > index);
+}
 
-    let back = printed(&start_v2_etcd().run(&format!("migrate --from {} --once", target.address())));
+#[test]
+#[ignore = "needs etcd from .ci/peers.sh"]
+fn migration_back_to_etcd_warns_about_its_v2_keys_and_index() {
+    let source = Single::start(&["--enable-v2"]);
+    for _ in 0..50 {
+        send(&source, "PUT", "/_locks/k?value=1");
+    }
+
+    let back = printed(&start_v2_etcd().run(&format!("migrate --from {} --once", source.address())));
     assert!(back.contains("restore erases etcd's v2 keys") && back.contains("v2 index goes back"), "{back}");
 }
 
