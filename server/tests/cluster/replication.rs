@@ -78,6 +78,7 @@ async fn acknowledged_writes_survive_successive_leader_failures() {
     // With the third member gone, writes are acknowledged only once the first one has caught up.
     cluster.members[first].spawn();
     cluster.members[other_than([first, second])].kill();
+    put_with_retry(&client(&cluster, second), 0).await;
     put_up_to(&client(&cluster, second), &next, 1_500).await;
 
     // With the second member gone and the third one behind, only the first can become the leader.
@@ -130,6 +131,7 @@ async fn lagging_member_receives_snapshot_during_writes() {
     // can lead.
     let other = other_than([leader, lagging]);
     cluster.members[other].kill();
+    put_with_retry(&client, 0).await;
     put_up_to(&client, &next, written + 100).await;
     cluster.members[leader].kill();
 
