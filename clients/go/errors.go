@@ -161,7 +161,7 @@ func errorOf(err error) error {
 			return fmt.Errorf("%w: %s", ErrCompacted, text)
 		}
 	case codes.FailedPrecondition:
-		if reason == "STALE_TOKEN" || strings.HasPrefix(text, "tenure: the guard") {
+		if reason == "STALE_TOKEN" {
 			return fmt.Errorf("%w: %s", ErrStale, text)
 		}
 	case codes.NotFound:

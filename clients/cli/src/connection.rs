@@ -403,6 +403,6 @@ pub fn plain_endpoint(url: &str) -> Result<Endpoint, Failure> {
 pub fn status_failure(status: &Status) -> Failure {
     match status.code() {
         Code::Unavailable | Code::DeadlineExceeded => Failure::unreachable(status.message()),
-        _ => Failure::failed(status.message()),
+        _ => Failure::of_call(status, status.message()),
     }
 }

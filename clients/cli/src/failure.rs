@@ -1,5 +1,6 @@
 //! One-line error messages, with exit codes that tell scripts how to react.
 
+use std::error::Error as _;
 use std::fmt;
 use std::process::ExitCode;
 
@@ -16,6 +17,8 @@ pub struct Failure {
     text: String,
     /// A request failed without a response from any member.
     no_response: bool,
+    /// The connection of a request failed. Unlike `no_response`, this outlasts a new message.
+    connection_failed: bool,
     /// The user lacks the permission for a request.
     is_denied: bool,
     /// The same request may succeed later.
@@ -71,9 +74,11 @@ impl From<tenure_client::Error> for Failure {
         let is_temporary = error.is_temporary();
         let failure = match error {
             tenure_client::Error::Unavailable(_) => {
-                Failure { no_response: true, ..Failure::unreachable(error) }
+                Failure { no_response: true, connection_failed: true, ..Failure::unreachable(error) }
             }
-            tenure_client::Error::Unknown(_) => Failure { no_response: true, ..Failure::failed(error) },
+            tenure_client::Error::Unknown(_) => {
+                Failure { no_response: true, connection_failed: true, ..Failure::failed(error) }
+            }
             tenure_client::Error::Refused { text, .. } if text == "etcdserver: user name is empty" => {
                 Failure::failed(
                     "authentication is required: pass --user NAME, with the password at the prompt or in TENURE_PASSWORD, \
@@ -91,7 +96,14 @@ impl From<tenure_client::Error> for Failure {
 
 impl Failure {
     fn new(kind: Kind, text: impl fmt::Display) -> Failure {
-        Failure { kind, text: text.to_string(), no_response: false, is_denied: false, is_temporary: false }
+        Failure {
+            kind,
+            text: text.to_string(),
+            no_response: false,
+            connection_failed: false,
+            is_denied: false,
+            is_temporary: false,
+        }
     }
 
     /// Returns whether a request was refused for lack of permission.
@@ -119,11 +131,7 @@ impl Failure {
 
     /// Returns whether a connection failed, in a call of the client library or in a direct one.
     pub fn may_be_caused_by_tls(&self) -> bool {
-        const SYMPTOMS: [&str; 4] =
-            ["transport error", "connection error", "h2 protocol error", "operation was canceled"];
-        self.no_response
-            || matches!(self.kind, Kind::Unreachable)
-            || SYMPTOMS.iter().any(|symptom| self.text.contains(symptom))
+        self.connection_failed || self.is_unreachable()
     }
 
     /// Returns whether a member that serves clients has responded with an error.
@@ -153,6 +161,12 @@ impl Failure {
 
     pub fn failed(text: impl fmt::Display) -> Failure {
         Failure::new(Kind::Failed, text)
+    }
+
+    /// Creates a failure for the status of a call that did not go through the client library.
+    pub fn of_call(status: &tonic::Status, text: impl fmt::Display) -> Failure {
+        // Only errors of the transport have a source.
+        Failure { connection_failed: status.source().is_some(), ..Failure::failed(text) }
     }
 
     /// Creates a failure with exit code 2: the arguments are invalid, and nothing was run.
@@ -240,4 +254,21 @@ impl Failure {
 /// `ErrorInfo` of a refusal, the text is also part of the errors that wrap it.
 pub fn waiting_reason(error: &str) -> Option<&str> {
     error.split_once(NOT_SERVING).map(|(_, reason)| reason)
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::Status;
+
+    use super::*;
+
+    #[test]
+    fn failed_connection_is_told_from_a_refusal_by_its_source() {
+        let broken = Status::from_error(std::io::Error::other("any text").into());
+        let failure = Failure::of_call(&broken, broken.message());
+        assert!(!failure.with_message("another text".to_owned()).is_refusal());
+
+        let refused = Status::invalid_argument("no user is called `transport error`");
+        assert!(Failure::of_call(&refused, refused.message()).is_refusal());
+    }
 }

@@ -106,7 +106,7 @@ impl Login {
             Ok(response) => Ok(Token(response.into_inner().token.parse().ok())),
             // Authentication is off.
             Err(status) if status.code() == Code::FailedPrecondition => Ok(Token(None)),
-            Err(status) => Err(Failure::failed(status.message())),
+            Err(status) => Err(Failure::of_call(&status, status.message())),
         }
     }
 }

@@ -14,7 +14,8 @@ use super::hint::Hint;
 pub const CLUSTER_CHANGED: &str = "CLUSTER_CHANGED";
 
 /// The start of [`Error::Unavailable`] if TLS has failed at every endpoint and has never worked.
-pub(crate) const TLS_FAILED: &str = "TLS handshake failed";
+/// Released programs expect that variant, which has no other field that could mark the case.
+const TLS_FAILED: &str = "TLS handshake failed";
 
 /// The reason why a call failed. The variant tells whether the call may have been executed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -107,6 +108,11 @@ impl Error {
 
     pub(crate) fn is_denied(&self) -> bool {
         matches!(self, Error::Refused { code: Code::PermissionDenied, .. })
+    }
+
+    /// Returns the error for a TLS setup that has never worked. It is not transient.
+    pub(crate) fn tls_failed(cause: &str) -> Error {
+        Error::Unavailable(format!("{TLS_FAILED}: {cause}"))
     }
 
     pub(crate) fn cluster_changed(text: String) -> Error {
@@ -262,9 +268,7 @@ fn refusal(status: &Status) -> Error {
     match status.code() {
         // The status does not include the compaction revision.
         Code::OutOfRange if text.contains("has been compacted") => Error::Compacted { at: 0 },
-        Code::FailedPrecondition if reason == "STALE_TOKEN" || text.starts_with("tenure: the guard") => {
-            Error::Stale(text)
-        }
+        Code::FailedPrecondition if reason == "STALE_TOKEN" => Error::Stale(text),
         Code::NotFound if reason == "SESSION_GONE" => Error::Lost(text),
         code => Error::Refused { code, reason, text },
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::backoff::Backoff;
-use super::error::{Error, Fault, TLS_FAILED};
+use super::error::{Error, Fault};
 use super::pool::{Pool, Route};
 
 const RESERVE_MAX: Duration = Duration::from_millis(500);
@@ -52,7 +52,7 @@ impl Failures {
                 Fault::WrongCluster { .. } => return Err(Error::cluster_changed(text.clone())),
                 // Certificates that have worked may be in the middle of a rotation.
                 _ if pool.was_served() => {}
-                _ => return Err(Error::Unavailable(format!("{TLS_FAILED}: {text}"))),
+                _ => return Err(Error::tls_failed(text)),
             }
         }
 

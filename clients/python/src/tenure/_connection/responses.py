@@ -127,7 +127,7 @@ def _error_of(told: Message, headers: Message) -> Exception:
 def _refusal(code: int, text: str, reason: str) -> Error:
     if code == _OUT_OF_RANGE and "has been compacted" in text:
         return Compacted(text, code, reason)
-    if code == _FAILED_PRECONDITION and (reason == "STALE_TOKEN" or text.startswith("tenure: the guard")):
+    if code == _FAILED_PRECONDITION and reason == "STALE_TOKEN":
         return Stale(text)
     if code == _NOT_FOUND and reason == "SESSION_GONE":
         return Lost(text)

@@ -32,9 +32,7 @@ impl From<Failure> for CopyError {
 impl CopyError {
     /// Classifies an error of the target, which may be etcd or an earlier release.
     pub fn from_target(subject: &str, error: Error) -> CopyError {
-        let is_unsupported = matches!(&error, Error::Refused { code, text, .. }
-            if *code == Code::Unimplemented || text.contains("upgrade all members"));
-        if is_unsupported {
+        if is_unsupported(&error) {
             return CopyError::Skipped(format!(
                 "{subject} were not copied, because the target does not support them"
             ));
@@ -43,5 +41,33 @@ impl CopyError {
         let failure = Failure::from(error);
         let text = format!("cannot copy {subject} to the target: {failure}");
         CopyError::Failed(failure.with_message(text))
+    }
+}
+
+/// Returns whether the target lacks a call, or the feature level for it. The other failed
+/// preconditions of these calls either have a reason or are etcd's.
+fn is_unsupported(error: &Error) -> bool {
+    let Error::Refused { code, reason, text } = error else { return false };
+    let lacks_level =
+        *code == Code::FailedPrecondition && reason.is_empty() && !text.starts_with("etcdserver: ");
+    *code == Code::Unimplemented || lacks_level
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_missing_call_or_feature_level_is_skipped() {
+        for (code, reason, text, expected) in [
+            (Code::Unimplemented, "", "unknown service", true),
+            (Code::FailedPrecondition, "", "tenure: any text about versions", true),
+            (Code::FailedPrecondition, "", "etcdserver: role name not found", false),
+            (Code::FailedPrecondition, "POLICY_CONFLICT", "upgrade all members", false),
+            (Code::PermissionDenied, "", "etcdserver: permission denied", false),
+        ] {
+            let error = Error::Refused { code, reason: reason.to_owned(), text: text.to_owned() };
+            assert_eq!(is_unsupported(&error), expected, "{error:?}");
+        }
     }
 }

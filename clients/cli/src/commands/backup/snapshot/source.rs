@@ -209,7 +209,7 @@ fn explain_login(address: &str, failure: Failure) -> Failure {
 }
 
 fn request_failure(address: &str, status: &Status) -> Failure {
-    Failure::failed(format!("snapshot request to {address} failed: {}", status.message()))
+    Failure::of_call(status, format!("snapshot request to {address} failed: {}", status.message()))
 }
 
 fn no_response(address: &str) -> Failure {

@@ -87,7 +87,7 @@ impl Report {
             _ if error.message().ends_with("user name is empty") => {
                 Failure::failed("authentication is required: pass --user, or --cert and --key")
             }
-            _ => Failure::failed(format!("{address}: {}", error.message())),
+            _ => Failure::of_call(&error, format!("{address}: {}", error.message())),
         })?;
         let member_list = members.ok().and_then(Result::ok);
 
