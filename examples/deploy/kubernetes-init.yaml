@@ -46,7 +46,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: init
-          image: registry.example.org/tenure:0.6.0
+          image: registry.example.org/tenure:0.7.0
           command: ["/usr/local/bin/tenure", "init"]
           args: ["--auth", "--data-dir=/var/lib/tenure/data"]
           # Like a member, the restore holds all keys in memory.

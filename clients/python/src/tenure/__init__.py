@@ -35,7 +35,7 @@ from .errors import (
     Untrusted,
 )
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 
 __all__ = [
     "Busy",
