@@ -1,8 +1,15 @@
 #!/usr/bin/env bash
 # Checks the client libraries for Python and Go: linters, types, and tests against three members
 # with faults (the given server, built tenured by default). Also lints the Go benchmarks.
+# If --all comes first, the tests also run on the newest supported Python.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
+
+pythons=("$(.ci/fetch/python.sh 3.9 pytest==8.4.2)")
+if [ "${1:-}" = --all ]; then
+  pythons+=("$(.ci/fetch/python.sh 3.15 pytest==9.2.0)")
+  shift
+fi
 
 server="$(realpath "${1:-${CARGO_TARGET_DIR:-target}/debug/tenured}")"
 tools="${TENURE_PEERS:-$HOME/.cache/tenure-peers}/languages-4"
@@ -13,8 +20,6 @@ if [ ! -x "$tools/bin/pytest" ]; then
     "eventlet==0.41.4" "gevent==26.9.0" "uvloop==0.24.0" "psycopg[binary]==3.3.11" "tooz==9.2.0" \
     "uvicorn==0.58.0" >&2
 fi
-oldest_python="$(.ci/fetch/python.sh 3.9 pytest==8.4.2)"
-newest_python="$(.ci/fetch/python.sh 3.15 pytest==9.2.0)"
 
 (
   cd clients/python
@@ -23,12 +28,12 @@ newest_python="$(.ci/fetch/python.sh 3.15 pytest==9.2.0)"
   "$tools/bin/mypy" --strict src examples ../conformance
   export PYTHONPATH="$PWD/src"
 
-  # The tests mostly wait, so three runs share the time. Those that need other packages use the
-  # system's Python, and all others both the oldest and the newest supported version.
+  # The tests mostly wait, so several runs share the time. Those that need other packages use the
+  # system's Python.
   integrations="anyio or eventlet or gevent or uvicorn or uvloop or postgres or tooz"
   pytest=(-m pytest --quiet -p no:cacheprovider tests -k)
   runs=()
-  for python in "$oldest_python" "$newest_python"; do
+  for python in "${pythons[@]}"; do
     (../conformance/cluster.py run "$server" "$python" "${pytest[@]}" "not ($integrations)" 2>&1 |
       sed "s/^/$("$python" --version): /") &
     runs+=($!)
