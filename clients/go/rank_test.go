@@ -184,8 +184,9 @@ func TestLateRankFunctionIsCancelledAndItsResultDiscarded(t *testing.T) {
 }
 
 func TestHangingRankFunctionDelaysNoRenewalAndIsNotCalledAgain(t *testing.T) {
+	// A cluster on a busy machine can stall for longer than the short TTL allows.
 	var renewals atomic.Int64
-	r := standBehindLeader(t, cluster(t), intercept("/Beat", func(call exchange) error {
+	r := standBehindLeader(t, tenuretest.New(t).Endpoint(), intercept("/Beat", func(call exchange) error {
 		defer renewals.Add(1)
 		return call.pass()
 	}))

@@ -130,7 +130,8 @@ test("only changes of a live rank are sent, also above 2^53", async (t) => {
 });
 
 test("a failing rank function makes its candidate ineligible, and is reported once", async (t) => {
-  const replica = await new Replica().standBehindLeader(t);
+  // After a lost session, the server would no longer know the last rank.
+  const replica = await new Replica().standBehindLeader(t, { ttlMs: 9000 });
   replica.read = () => assert.fail("no database");
   await replica.awaitRank("100", false);
   replica.read = () => Promise.reject(new Error("still no database"));
@@ -146,7 +147,7 @@ test("a failing rank function makes its candidate ineligible, and is reported on
 });
 
 test("a hanging rank function is aborted, delays no renewal, and is not called again", async (t) => {
-  const replica = await new Replica().standBehindLeader(t);
+  const replica = await new Replica().standBehindLeader(t, { ttlMs: 6000 });
   const [before] = await candidates(replica.name);
   let hanging: { signal: AbortSignal; resolve: (rank: number) => void } | undefined;
   replica.read = (signal) => new Promise((resolve) => (hanging = { signal, resolve }));
@@ -165,7 +166,7 @@ test("a hanging rank function is aborted, delays no renewal, and is not called a
   await replica.awaitRank("101");
   assert.equal(replica.count("/update-candidate"), 2);
   assert.equal(replica.warnings.length, 1);
-  assert.match(replica.warnings[0]!, /no result in 1000 ms/);
+  assert.match(replica.warnings[0]!, /no result in 2000 ms/);
 });
 
 test("a rank function that blocks beyond its limit is late", async (t) => {

@@ -25,13 +25,26 @@ fn follow(section: &str, members: &mut [Server], backups: &Path) {
         };
 
         let lines: Vec<&str> = lines.collect();
-        for member in &mut members[..count] {
+        let starts_members = lines.iter().any(|line| line.starts_with("systemctl start"));
+        for (index, member) in members[..count].iter_mut().enumerate() {
             lines.iter().for_each(|line| run_line(line, member, backups));
+
+            // The page starts the other members after the recovered one.
+            if starts_members && index == 0 {
+                wait_until_started(member);
+            }
         }
-        if lines.iter().any(|line| line.starts_with("systemctl start")) {
+        if starts_members {
             members.iter_mut().for_each(Server::wait_until_ready);
         }
     }
+}
+
+fn wait_until_started(member: &Server) {
+    eventually("the member waits for the others, or serves", TIMEOUT, || {
+        let log = member.latest_log();
+        (log.contains("not serving clients yet") || log.contains("ready to serve")).then_some(())
+    });
 }
 
 fn run_line(line: &str, member: &mut Server, backups: &Path) {
