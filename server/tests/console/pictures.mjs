@@ -1,6 +1,7 @@
 /**
  * Fills a cluster with a small production system in trouble, and takes a picture of every page in light, dark and phone
- * size. `CONSOLE_PICTURES=FOLDER .ci/steps/console.sh` runs it; server/packages/pictures puts some into the manual.
+ * size. The election's is taken before the trouble begins, because the README shows it.
+ * `CONSOLE_PICTURES=FOLDER .ci/steps/console.sh` runs it; server/packages/pictures puts some into the manual.
  */
 
 import { setTimeout as sleep } from "node:timers/promises";
@@ -22,7 +23,6 @@ const PAGES = {
   hosts: "hosts?filter=node-",
   host: "hosts/node-3",
   elections: "elections",
-  election: "elections/db%2Fmain",
   locks: "locks",
   lock: "locks/jobs%2Fnightly",
   jobs: "jobs",
@@ -96,14 +96,13 @@ async function failOver() {
   for (const number of [1, 2, 3, 4]) sessions.push(await stand(name, `pg-${number}`, { value: `10.0.9.${number}:5432` }));
   await stand("scheduler", "cron-1");
   await stand("scheduler", "cron-2");
-  const indexer = await stand("search/indexer", "indexer-1");
 
   await work(20);
   await call("/v3/lease/revoke", { ID: sessions[0] });
   await work(25);
   const { term } = await call("/v1/elections/leader", { name });
   await call("/v1/elections/resign", { name, token: term.token, stand_again: true, note: "planned restart" });
-  await call("/v3/lease/revoke", { ID: indexer });
+  await work(20);
 }
 
 async function takePictures(browser, pages) {
@@ -119,16 +118,21 @@ async function takePictures(browser, pages) {
   }
 }
 
+const browser = await launch();
+const killHost = await addFleet();
+const indexer = await stand("search/indexer", "indexer-1");
+await failOver();
+await takePictures(browser, { election: "elections/db%2Fmain" });
+
 await addServices();
 await addLocksAndKeys();
-const killHost = await addFleet();
-await failOver();
+await work(20);
+await call("/v3/lease/revoke", { ID: indexer });
 await killHost();
 await addProtectedService();
 
 // The load ends with the quorum.
 work(3_600).catch(() => {});
-const browser = await launch();
 await takePictures(browser, PAGES);
 fault("kill", "1");
 fault("kill", "2");
