@@ -4,10 +4,12 @@ import asyncio
 import contextlib
 import gc
 import itertools
+import signal
 import sys
+import threading
 
 import pytest
-from support import eventually, is_free
+from support import background, eventually, is_free
 
 import tenure
 from tenure import Client, Unavailable, aio
@@ -72,6 +74,32 @@ def test_an_exception_at_any_step_leaves_nothing_held(kind):
 
     alarms.clear()
     gc.collect()
+
+
+@pytest.mark.parametrize("state", ["waiting", "leading"])
+def test_a_signal_that_reaches_another_thread_stops_a_blocked_main_thread(state):
+    def signal_this_thread():
+        eventually(lambda: terms if state == "leading" else election.candidates())
+        signal.pthread_kill(threading.get_ident(), signal.SIGUSR1)
+        was_stopped = returned.wait(30)
+        election.stop()
+        return was_stopped
+
+    def lead(term):
+        terms.append(term)
+        term.lost.wait()
+
+    with FakeServer() as server, Client(server.endpoint, ttl=300) as db:
+        if state == "waiting":
+            background(db.election("a").lead().stand).result()
+        election, terms, returned = db.election("a"), [], threading.Event()
+        previous = signal.signal(signal.SIGUSR1, lambda *_: election.stop())
+
+        signalled = background(signal_this_thread)
+        election.run(lead)
+        returned.set()
+        signal.signal(signal.SIGUSR1, previous)
+        assert signalled.result()
 
 
 def test_a_dropped_exit_method_releases_nothing(db, name):

@@ -40,7 +40,7 @@ class _LostEvent(threading.Event):
 
     def wait(self, timeout: Duration | None = None) -> bool:
         seconds = None if timeout is None else to_seconds(timeout)
-        was_set = self.is_set() or super().wait(seconds)
+        was_set = self.is_set() or _threads.wait_in_steps(super().wait, seconds)
         return self.is_set() or was_set
 
 

@@ -101,9 +101,7 @@ def run(
 
     try:
         loop.call_soon_threadsafe(start)
-        if timeout is None:
-            pending.acquire()
-        elif timeout == 0 or not pending.acquire(timeout=min(timeout, threading.TIMEOUT_MAX)):
+        if timeout == 0 or not _threads.wait_in_steps(lambda step: pending.acquire(timeout=step), timeout):
             raise TimeoutError
         if outcome.exception() is None:
             return outcome.result()

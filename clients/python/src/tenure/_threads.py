@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import importlib
+import math
 import os
 import sys
 import threading
+import time
 import weakref
 from typing import Any, Callable
 
@@ -13,6 +15,8 @@ Courier = Callable[[Callable[[], object]], object]
 
 #: One active watcher per gevent hub. Without it, a hub takes waiting for another thread for a deadlock.
 _watchers: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
+#: Seconds after which a wait lets the handlers of signals run.
+_SIGNAL_DELAY_MAX = 1.0
 
 
 def _is_patched() -> bool:
@@ -43,6 +47,19 @@ def start_native(name: str, function: Callable[[], object]) -> None:
 def start(name: str, function: Callable[[], object]) -> None:
     """Run `function` in a daemon thread of the kind that the application uses."""
     threading.Thread(target=function, name=name, daemon=True).start()
+
+
+def wait_in_steps(wait: Callable[[float], bool], timeout: float | None) -> bool:
+    """Call `wait` with short time limits until it succeeds. Return false if `timeout` seconds pass first.
+
+    Any thread can receive a signal, especially one that starts a process. Python runs the handler in the
+    main thread, but does not wake it for that.
+    """
+    end = time.monotonic() + (math.inf if timeout is None else timeout)
+    while not wait(max(0, min(end - time.monotonic(), _SIGNAL_DELAY_MAX))):
+        if time.monotonic() >= end:
+            return False
+    return True
 
 
 def courier() -> Courier:
