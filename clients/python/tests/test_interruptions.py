@@ -7,6 +7,7 @@ import itertools
 import signal
 import sys
 import threading
+import time
 
 import pytest
 from support import background, eventually, is_free
@@ -100,6 +101,14 @@ def test_a_signal_that_reaches_another_thread_stops_a_blocked_main_thread(state)
         returned.set()
         signal.signal(signal.SIGUSR1, previous)
         assert signalled.result()
+
+
+def test_a_wait_for_a_loss_times_out_under_a_frozen_clock(monkeypatch):
+    with FakeServer() as server, Client(server.endpoint, ttl=300) as db, db.lock("a") as held:
+        now = time.monotonic()
+        with monkeypatch.context() as patch:
+            patch.setattr(time, "monotonic", lambda: now)
+            assert background(held.lost.wait, 1.1).result(30) is False
 
 
 def test_a_dropped_exit_method_releases_nothing(db, name):

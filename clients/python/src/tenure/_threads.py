@@ -7,7 +7,6 @@ import math
 import os
 import sys
 import threading
-import time
 import weakref
 from typing import Any, Callable
 
@@ -55,9 +54,11 @@ def wait_in_steps(wait: Callable[[float], bool], timeout: float | None) -> bool:
     Any thread can receive a signal, especially one that starts a process. Python runs the handler in the
     main thread, but does not wake it for that.
     """
-    end = time.monotonic() + (math.inf if timeout is None else timeout)
-    while not wait(max(0, min(end - time.monotonic(), _SIGNAL_DELAY_MAX))):
-        if time.monotonic() >= end:
+    # Reads no clock, because an application's tests may have frozen it.
+    left = math.inf if timeout is None else max(timeout, 0)
+    while not wait(min(left, _SIGNAL_DELAY_MAX)):
+        left -= _SIGNAL_DELAY_MAX
+        if left <= 0:
             return False
     return True
 
