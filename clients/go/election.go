@@ -257,8 +257,18 @@ type Term struct {
 func (t *Term) Epoch() int64 { return t.epoch }
 
 // Handover receives the successor's ID when a planned switchover asks this leader to return. If it
-// does so in time, the successor leads in the same revision.
+// does so in time, the successor leads in the same revision. If it has received the ID and takes longer,
+// the election is reported as vacant until it returns or calls Proclaim.
 func (t *Term) Handover() <-chan string { return t.acquisition.requests() }
+
+// reportStopping tells the cluster that a term outlasts a handover which its work has received.
+func (a *acquisition) reportStopping() {
+	in := &wire.UpdateCandidateRequest{Name: a.name(), StoppingToken: a.token}
+	request := call{method: "/tenure.v1.Elections/UpdateCandidate", in: in, out: &wire.UpdateCandidateResponse{}}
+	if err := a.session.do(a.life, request); err != nil && a.life.Err() == nil {
+		a.session.client.log(slog.LevelWarn, "cannot report that the leader is stopping", "name", a.name(), "error", err)
+	}
+}
 
 // Proclaim publishes a new value for this leader. It returns ErrStale if the term has ended.
 func (t *Term) Proclaim(ctx context.Context, value string) error {

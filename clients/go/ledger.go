@@ -174,6 +174,9 @@ func (s *Session) verify(a *acquisition) {
 	case entry.GetReleaseRequested() != nil:
 		a.ask(entry.GetReleaseRequested(), entry.GetReleaseRequested().GetReason())
 	default:
+		if a.isCandidacy() && a.lastAsked != nil && len(a.asked) == 0 && !a.isEnding {
+			go a.reportStopping()
+		}
 		a.retract()
 	}
 }

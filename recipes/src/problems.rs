@@ -199,7 +199,6 @@ impl Survey {
             InternalKey::ElectionPolicy(name) if elections.is_in_use(name) => {
                 with(value(), |policy| elections.named(name).policy = policy);
             }
-            InternalKey::Election(name, ElectionKey::Handover) => elections.named(name).has_handover = true,
             InternalKey::Election(name, ElectionKey::LatestTerm) => {
                 with(value(), |term| elections.add_term(name, term))
             }

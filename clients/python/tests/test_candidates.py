@@ -290,6 +290,28 @@ def test_loop_logs_any_exception_that_follows_a_loss_or_a_request_to_stop(
     assert "ChildProcessError: killed" in caplog.text
 
 
+def test_term_that_outlasts_a_received_handover_is_reported(db: Client, other: Client, name: str) -> None:
+    def fail_transfer(transfer_id: str) -> None:
+        request = {"name": name, "transfer_id": transfer_id, "to_candidate_id": "other", "deadline_s": 2}
+        with contextlib.suppress(json.JSONDecodeError):  # The response is a stream.
+            post("/v1/elections/transfer", **request)
+
+    def is_reported() -> bool:
+        return post("/v1/elections/leader", name=name)["term"].get("stopping", False)
+
+    with db.election(name).lead() as term:
+        background(lambda: other.election(name).lead(id="other").stand().resign())
+        eventually(db.election(name).candidates)
+
+        fail_transfer("first")
+        fail_transfer("second")
+        assert not is_reported()
+
+        term.on_handover(lambda _: None)
+        fail_transfer("third")
+        eventually(is_reported)
+
+
 @pytest.mark.parametrize("failed", [False, True])
 def test_loop_ends_if_work_resigns_unasked_and_raises(db: Client, name: str, failed: bool) -> None:
     def work(term: Term) -> None:

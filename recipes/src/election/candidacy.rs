@@ -12,7 +12,6 @@ use tenure_proto::tenure::v1::{
 
 use super::keys::Keys;
 use super::state::{Candidates, State};
-use super::term::update_term_txn;
 use super::validate::{self, CANDIDATES_MAX};
 use super::{Attempts, Elections, header, ops};
 use crate::attempt::Attempt;
@@ -140,11 +139,15 @@ impl<P: Primitives> Elections<P> {
     }
 
     /// Updates a waiting candidate's data. Changes nothing if the candidate leads, is missing, or
-    /// already has an equal or greater sequence number. A leader can only note that it is stopping.
+    /// already has an equal or greater sequence number.
     pub async fn update_candidate(
         &self,
         request: &UpdateCandidateRequest,
     ) -> Result<UpdateCandidateResponse, Error> {
+        if request.stopping_token != 0 {
+            return self.mark_stopping(&request.name, request.stopping_token).await;
+        }
+
         validate::update(request)?;
         let keys = self.keys(&request.name);
         let id = &request.candidate_id;
@@ -157,13 +160,8 @@ impl<P: Primitives> Elections<P> {
                 Ok(UpdateCandidateResponse { header: header(revision), outcome: outcome.into() })
             };
 
-            if let Some(term) = state.led_by(id, session) {
-                if !request.stopping || term.stopping {
-                    return respond(UpdateOutcome::Leading, state.revision);
-                }
-                let updated = ElectionTerm { stopping: true, ..term.clone() };
-                attempts.record(&keys, self.commit(update_term_txn(&keys, &state, &updated)).await)?;
-                continue;
+            if state.led_by(id, session).is_some() {
+                return respond(UpdateOutcome::Leading, state.revision);
             }
             let Some(index) = state.position(id, session) else {
                 return respond(UpdateOutcome::NotStanding, state.revision);

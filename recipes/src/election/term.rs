@@ -6,9 +6,10 @@ use tenure_proto::tenure::v1::depose_response::Outcome as DeposeOutcome;
 use tenure_proto::tenure::v1::election_proclaim_response::Outcome as ProclaimOutcome;
 use tenure_proto::tenure::v1::election_resign_response::Outcome as ResignOutcome;
 use tenure_proto::tenure::v1::election_term::End;
+use tenure_proto::tenure::v1::update_candidate_response::Outcome as UpdateOutcome;
 use tenure_proto::tenure::v1::{
     DeposeRequest, DeposeResponse, ElectionProclaimRequest, ElectionProclaimResponse, ElectionResignRequest,
-    ElectionResignResponse, ElectionTerm, Ended,
+    ElectionResignResponse, ElectionTerm, Ended, UpdateCandidateResponse,
 };
 
 use super::keys::{Keys, Timer};
@@ -52,11 +53,37 @@ impl<P: Primitives> Elections<P> {
                 return respond(outcome, state.revision);
             }
 
-            let updated = ElectionTerm { value: request.value.clone(), seq: request.seq, ..term.clone() };
+            let value = request.value.clone();
+            let updated = ElectionTerm { value, seq: request.seq, stopping: false, ..term.clone() };
             let result = self.commit(update_term_txn(&keys, &state, &updated)).await;
             if let Attempt::Done(revision) = attempts.record(&keys, result)? {
                 return respond(ProclaimOutcome::Proclaimed, revision);
             }
+        }
+    }
+
+    /// Records that the leader with this token no longer works, although it keeps its term.
+    pub(super) async fn mark_stopping(
+        &self,
+        name: &str,
+        token: i64,
+    ) -> Result<UpdateCandidateResponse, Error> {
+        validate::name(name)?;
+        let keys = self.keys(name);
+
+        let mut attempts = Attempts::default();
+        loop {
+            let state = self.read(&keys, Candidates::None).await?;
+            let outcome = match state.current(token) {
+                None => UpdateOutcome::NotStanding,
+                Some(term) if term.stopping => UpdateOutcome::Leading,
+                Some(term) => {
+                    let updated = ElectionTerm { stopping: true, ..term.clone() };
+                    attempts.record(&keys, self.commit(update_term_txn(&keys, &state, &updated)).await)?;
+                    continue;
+                }
+            };
+            return Ok(UpdateCandidateResponse { header: header(state.revision), outcome: outcome.into() });
         }
     }
 
@@ -136,7 +163,7 @@ impl<P: Primitives> Elections<P> {
 }
 
 /// Builds the transaction that replaces the record of the running term of `state`.
-pub(super) fn update_term_txn(keys: &Keys, state: &State, term: &ElectionTerm) -> TxnRequest {
+fn update_term_txn(keys: &Keys, state: &State, term: &ElectionTerm) -> TxnRequest {
     let term_revision = state.last.as_ref().map_or(0, |last| last.mod_revision);
     TxnRequest {
         compare: vec![

@@ -26,8 +26,8 @@ const REPAIR_REPLICAS: &str = "see `tenure why {}` and the candidates' logs; if 
 const STOP_DUPLICATE: &str = "unless it has just restarted, stop one of them; two databases with one ID can \
     acknowledge a commit that a failover loses";
 const END_PREEMPTION: &str = "run `tenure policy election {} --preemption never`, and use `tenure transfer`";
-const END_TERM: &str = "end what keeps its command from exiting, or run `tenure break {} --token TOKEN` \
-    with the token that `tenure why {}` shows; `tenure elect --stop-timeout` prevents this";
+const END_TERM: &str = "end what keeps its work from stopping, or run `tenure break {} --token TOKEN` \
+    with the token that `tenure why {}` shows; for a command, `tenure elect --stop-timeout` prevents this";
 const GRANT_PERMISSION: &str =
     "run `tenure grant USER election {}`, or stop that candidate if it has the wrong election or user";
 const REPLACE_LEADER: &str = "read the leader's log for the result of its health check; to let another \
@@ -46,7 +46,6 @@ pub(super) struct Election {
     pub policy: ElectionPolicy,
     /// The policy or a revocation delays the next term.
     pub is_pausing: bool,
-    pub has_handover: bool,
     /// The candidate that has been refused for the longest time.
     pub refused: Option<RefusedCandidate>,
     /// The latest term, without its values and labels.
@@ -79,7 +78,7 @@ impl Elections {
         self.by_name.iter().flat_map(move |(name, election)| {
             let (vacant, degraded) = match election.running_term() {
                 Some(term) => (
-                    unready_leader(name, term, now_unix_ms).or_else(|| election.stopped_leader(name, term)),
+                    unready_leader(name, term, now_unix_ms).or_else(|| stopped_leader(name, term)),
                     election.degradation(name),
                 ),
                 None => {
@@ -163,15 +162,6 @@ impl Election {
     /// Returns whether the election has had no term since it was created, retired or restored.
     fn may_have_lost_epochs(&self, cluster_id: u64) -> bool {
         self.last_leader().is_none_or(|leader| leader.report.is_some_and(|one| one.cluster_id != cluster_id))
-    }
-
-    fn stopped_leader(&self, name: &str, term: &ElectionTerm) -> Option<Problem> {
-        let id = &term.leader.as_ref().filter(|_| term.stopping && !self.has_handover)?.id;
-        let predicate = format!(
-            "has no working leader: {id} has told its command to stop for a transfer that has \
-             failed, and the command has not exited"
-        );
-        Some(Problem::new(Code::ElectionVacant, name, predicate).with_remedy(END_TERM))
     }
 
     /// Reports a vacancy that waits for a replica to return. The warning of a degraded election thus does
@@ -262,6 +252,15 @@ fn unready_leader(name: &str, term: &ElectionTerm, now_unix_ms: i64) -> Option<P
     let predicate = format!("has no working leader: {} was elected, but has not become ready", leader.id);
     let problem = Problem::new(Code::ElectionVacant, name, predicate).since(since_unix_ms);
     is_long_ago(since_unix_ms, now_unix_ms).then(|| problem.with_remedy(REPLACE_LEADER))
+}
+
+fn stopped_leader(name: &str, term: &ElectionTerm) -> Option<Problem> {
+    let id = &term.leader.as_ref().filter(|_| term.stopping)?.id;
+    let predicate = format!(
+        "has no working leader: {id} has told its work to stop for a transfer that has failed, and has \
+         not resigned"
+    );
+    Some(Problem::new(Code::ElectionVacant, name, predicate).with_remedy(END_TERM))
 }
 
 fn is_long_ago(unix_ms: i64, now_unix_ms: i64) -> bool {

@@ -127,6 +127,7 @@ fn quorum_waits_for_slow_final_ranks_and_fails_a_transfer_to_a_lagging_replica()
     until("a third replica stands", || election(&member)["candidates"][0] == "second");
     let (code, stderr) = member.err("transfer db --to lagging");
     assert!(code == 1 && stderr.contains("lagging is behind"), "{code}: {stderr}");
+    assert!(!stderr.contains("nobody leads"), "{stderr}");
     assert_eq!(election(&member)["term"]["leader"], "second");
 }
 
@@ -153,6 +154,18 @@ fn listed_replicas_alone_count_and_their_shortage_is_a_problem() {
 }
 
 #[test]
+fn transfer_warns_if_the_quorum_needs_the_leader() {
+    let member = Single::start(&[]);
+    member.ok("policy election db --replicas a,b,c");
+    let _a = stand(&member, "a", &["--rank-command", "echo 2"]);
+    let _b = stand(&member, "b", &["--rank-command", "echo 1"]);
+    wait_for_leader(&member, "a");
+
+    let (code, stderr) = member.err("transfer db --to b --deadline 1s");
+    assert!(code == 1 && stderr.contains("nobody leads until a stands again"), "{code}: {stderr}");
+}
+
+#[test]
 fn command_that_outlasts_its_transfer_is_a_problem() {
     let member = Single::start(&[]);
     let _hung = Running::start(&[
@@ -173,7 +186,7 @@ fn command_that_outlasts_its_transfer_is_a_problem() {
     until("the target stands", || election(&member)["candidates"][0] == "next");
 
     assert!(member.err("transfer db --to next --deadline 2s").1.contains("did not hand over"));
-    until("it is reported", || member.ok("why db").contains("hung has told its command to stop"));
+    until("it is reported", || member.ok("why db").contains("hung has told its work to stop"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

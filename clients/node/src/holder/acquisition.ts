@@ -185,7 +185,19 @@ export class Acquisition {
     const key = JSON.stringify(request);
     const text = entry.handover?.to_candidate_id ?? entry.release_requested?.reason ?? "";
     if (request && key !== this.asked?.key) for (const listener of this.listeners) listener(text);
+    if (this.asked && !request && this.listeners.size) this.#reportStopping();
     this.asked = request && { key, text };
+  }
+
+  /** Tells the cluster that a term outlasts a handover which its work has received. */
+  #reportStopping(): void {
+    const { session, claim, token } = this;
+    if (claim.kind !== "term" || this.loss.isSet) return;
+
+    const request = { name: claim.name, stopping_token: String(token) };
+    session.release("/v1/elections/update-candidate", request).catch((error: unknown) => {
+      session.cluster.settings.warn(`cannot report that the leader of ${claim.name} is stopping`, error);
+    });
   }
 
   /** Ends the acquisition, and waits a moment for the confirmation. No code may run under it any more. */

@@ -59,7 +59,8 @@ export class Held implements AsyncDisposable {
 
   /**
    * Calls `listener` for each request to give up the grant, including a pending one. It receives the
-   * reason or, in the handover of a term, the successor's id. The grant stays valid.
+   * reason or, in the handover of a term, the successor's id. The grant stays valid, but if a term
+   * outlasts the handover, its election is reported as vacant.
    */
   onReleaseRequested(listener: (detail: string) => unknown): void {
     validate.callback("listener", listener);

@@ -3,16 +3,17 @@
 use std::ops::Deref;
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
 use futures::FutureExt;
 use tenure_proto::tenure::v1::election_proclaim_response::Outcome as ProclaimOutcome;
-use tenure_proto::tenure::v1::{ElectionProclaimRequest, Handover};
+use tenure_proto::tenure::v1::{ElectionProclaimRequest, Handover, UpdateCandidateRequest};
 
 use crate::api::stubs::elections;
 use crate::connection::client::Retry;
 use crate::connection::error::Error;
 use crate::holder::acquisition::Acquisition;
+use crate::holder::grant::Status;
 use crate::holder::held::Held;
 
 /// Maximum length of the note of a failed term.
@@ -26,7 +27,10 @@ pub(super) struct Leadership {
 
 impl Leadership {
     pub fn new(held: Held, epoch: i64, acquisition: Acquisition) -> Leadership {
-        Leadership { term: Term { held, epoch, seq: Arc::default() }, acquisition }
+        Leadership {
+            term: Term { held, epoch, seq: Arc::default(), is_stopping: Arc::default() },
+            acquisition,
+        }
     }
 
     /// Runs `lead` under the term, and resigns afterwards.
@@ -50,6 +54,8 @@ pub struct Term {
     epoch: i64,
     /// Sequence number of the last published value.
     seq: Arc<AtomicI64>,
+    /// The leader's code has learnt of the pending handover.
+    is_stopping: Arc<AtomicBool>,
 }
 
 impl Deref for Term {
@@ -67,9 +73,39 @@ impl Term {
     }
 
     /// Waits until a planned switchover asks this leader to step down. If the leader's code returns
-    /// before the switchover's deadline, leadership passes to the successor atomically.
+    /// before the switchover's deadline, leadership passes to the successor atomically. If it runs
+    /// longer, the election is reported as vacant until it returns or calls [`Term::proclaim`].
     pub async fn handover(&self) -> Handover {
+        let handover = self.peek_handover().await;
+        if !self.is_stopping.swap(true, Ordering::Relaxed) {
+            self.session().core().client.pool().spawn(self.clone().report_failed_handover());
+        }
+        handover
+    }
+
+    /// Works like [`Term::handover`], but leaves it to the caller to notice work that no longer serves.
+    #[doc(hidden)]
+    pub async fn peek_handover(&self) -> Handover {
         self.grant().wait_for(|status| status.handover.clone()).await
+    }
+
+    /// Tells the cluster if the term outlasts the handover.
+    async fn report_failed_handover(self) {
+        let is_over = |status: &Status| (status.handover.is_none() || status.end.is_some()).then_some(());
+        self.grant().wait_for(is_over).await;
+        self.is_stopping.store(false, Ordering::Relaxed);
+        if self.grant().has_ended() {
+            return;
+        }
+
+        let request = UpdateCandidateRequest {
+            name: self.name().to_owned(),
+            stopping_token: self.token(),
+            ..Default::default()
+        };
+        if let Err(error) = self.session().client().admin().update_candidate(request).await {
+            tracing::warn!(election = self.name(), %error, "cannot report that the leader is stopping");
+        }
     }
 
     /// Has the term recorded as failed when the work returns, as after a panic. Repeated failures are

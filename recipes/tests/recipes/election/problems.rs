@@ -250,21 +250,29 @@ fn quorum_with_preemption_is_a_problem() {
 }
 
 #[test]
-fn stopping_leader_is_a_problem_once_its_transfer_has_failed() {
-    for (stopping, expected) in [(false, vec![]), (true, vec![ElectionVacant])] {
-        let fixture = election();
-        fixture.stand("a", 1);
-        fixture.stand("b", 2);
-        fixture.transfer(super::fixture::transfer("t", "b"));
-        let request = UpdateCandidateRequest { stopping, seq: 1, ..super::fixture::report("a", 1, 0, 0) };
+fn stopping_leader_is_a_problem_until_it_proclaims_or_resigns() {
+    let fixture = election();
+    fixture.stand("a", 1);
+    fixture.stand("b", 2);
+    let report = |stopping_token| {
+        let name = super::fixture::NAME.into();
+        let request = UpdateCandidateRequest { name, stopping_token, ..Default::default() };
         let elections = fixture.elections();
         run(async move { elections.update_candidate(&request).await }).unwrap();
+        codes_after(&fixture, 1)
+    };
 
-        assert_eq!(codes_after(&fixture, 20), []);
-        assert_eq!(codes_after(&fixture, 20), expected);
-        fixture.resign(fixture.token());
-        assert_eq!(codes_after(&fixture, 1), []);
-    }
+    fixture.transfer(super::fixture::transfer("t", "b"));
+    assert_eq!(codes_after(&fixture, 40), [], "a leader may ignore a transfer");
+
+    let token = fixture.token();
+    assert_eq!(report(token), [ElectionVacant]);
+    fixture.proclaim(token, 1, "serving");
+    assert_eq!(codes_after(&fixture, 1), []);
+
+    assert_eq!(report(token), [ElectionVacant]);
+    fixture.resign(token);
+    assert_eq!(report(token), [], "a late report must not concern the next term");
 }
 
 #[test]

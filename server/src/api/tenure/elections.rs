@@ -112,8 +112,10 @@ impl ElectionsApi for ElectionsService {
     ) -> Result<Response<UpdateCandidateResponse>, Status> {
         let author = authentication::author(&request)?;
         let name = &request.get_ref().name;
-        let session = request.get_ref().session_id;
-        let store = self.for_session(&author, name, session).await?;
+        let store = match request.get_ref().stopping_token {
+            0 => self.for_session(&author, name, request.get_ref().session_id).await?,
+            token => self.for_leader(&author, name, token).await?,
+        };
 
         let response =
             elections(&store).update_candidate(request.get_ref()).await.map_err(reason::from_error)?;

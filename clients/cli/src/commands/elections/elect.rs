@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use tenure_client::proto::tenure::v1::{ElectionResignRequest, UpdateCandidateRequest};
+use tenure_client::proto::tenure::v1::ElectionResignRequest;
 use tenure_client::{Candidate, Client, Error, Held, ReplaceableSession, Term};
 
 use super::leader_check::{CheckFlags, wait_for_failure};
@@ -273,19 +273,17 @@ impl Elect {
             }
         };
         let stop_request = async {
-            let successor = term.handover().await.to_candidate_id;
+            // A check knows whether the command still serves, and ends the term otherwise.
+            let handover = if check.is_some() { term.peek_handover().await } else { term.handover().await };
             progress.is_handing_over.set(true);
-            format!("handover to {successor} requested")
+            format!("handover to {} requested", handover.to_candidate_id)
         };
         running.wait_delaying_stop(loss, stop_request, async { progress.is_stopping.set(true) }).await
     }
 
     /// Returns when the check keeps failing, or later if the command was already asked to stop.
     async fn watch_health(&self, term: &Term, check: Option<&LocalCheck>, progress: &Progress) -> Lost {
-        let Some(check) = check else {
-            self.announce_stop(term).await;
-            return pending().await;
-        };
+        let Some(check) = check else { return pending().await };
         wait_for_failure(check.clone(), term, &self.value).await;
         if progress.is_stopping.get() || progress.is_handing_over.get() {
             // `--stop-timeout` kills the command by itself.
@@ -294,29 +292,6 @@ impl Elect {
 
         progress.is_unhealthy.set(true);
         Lost { reason: UNHEALTHY.to_owned(), grace: UNHEALTHY_GRACE }
-    }
-
-    /// Tells the cluster when a handover stops the command. Without a check, nobody else would notice a
-    /// command that neither serves nor exits.
-    async fn announce_stop(&self, term: &Term) {
-        term.handover().await;
-        let request = UpdateCandidateRequest {
-            name: self.name.clone(),
-            session_id: term.session().id(),
-            candidate_id: self.id(),
-            seq: 1,
-            stopping: true,
-            ..Default::default()
-        };
-
-        let admin = term.session().client().admin();
-        loop {
-            // A command that exits at once needs no announcement.
-            tokio::time::sleep(NOTE_TIMEOUT).await;
-            if admin.update_candidate(request.clone()).await.is_ok() {
-                return;
-            }
-        }
     }
 }
 

@@ -1,5 +1,6 @@
 //! The subcommand `transfer`, which hands the leadership of an election to another candidate.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
@@ -11,7 +12,7 @@ use crate::commands::inspection::show;
 use crate::commands::revocation::announce_confirmation_wait;
 use crate::connection::Endpoints;
 use crate::failure::Failure;
-use crate::output::print_line;
+use crate::output::{print_line, warn};
 use crate::{duration, labels};
 
 const EXAMPLES: &str = "\
@@ -56,7 +57,7 @@ impl Transfer {
         // The transfer ID must be unique, so it combines the host name, the process ID and the
         // current leader's fencing token.
         let state = show::inspect_election(&client, &self.name).await?;
-        let has_quorum = state.policy.is_some_and(|policy| policy.quorum() > 0);
+        let quorum = state.policy.map_or(0, |policy| policy.quorum());
         let ElectionTerm { token, leader, .. } = state.term.unwrap_or_default();
         let request = TransferRequest {
             name: self.name.clone(),
@@ -73,14 +74,24 @@ impl Transfer {
         loop {
             let event = events.next().await?;
             match event.phase() {
-                Phase::Requested => print_line("requested a handover from the leader")?,
+                Phase::Requested => {
+                    print_line("requested a handover from the leader")?;
+                    if let Some(Candidate { id, .. }) = &leader
+                        && count_eligible(&state.candidates) < quorum
+                    {
+                        warn(&format!(
+                            "the election quorum needs {id}, so nobody leads until {id} stands again; if it \
+                             runs under `tenure elect`, restart that when it has exited"
+                        ));
+                    }
+                }
                 Phase::Vacant => {
                     print_line("the leader's term has ended; waiting for the successor")?;
                     // Only a leader with an acquisition ID confirms that it has stopped.
                     if let Some(leader) = &leader
                         && leader.acquisition_id != 0
                         && !self.skip_delay
-                        && (self.force || !has_quorum)
+                        && (self.force || quorum == 0)
                     {
                         announce_confirmation_wait(&client, leader.session_id).await;
                     }
@@ -99,6 +110,12 @@ impl Transfer {
             }
         }
     }
+}
+
+/// Counts the IDs of the eligible candidates.
+fn count_eligible(candidates: &[Candidate]) -> i64 {
+    let eligible = candidates.iter().filter(|one| one.ineligible_reason.is_empty());
+    eligible.map(|one| &one.id).collect::<BTreeSet<_>>().len() as i64
 }
 
 fn abort_message(reason: Reason, to: &str, candidates: &[Candidate]) -> String {

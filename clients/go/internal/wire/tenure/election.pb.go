@@ -990,7 +990,7 @@ type ElectionTerm struct {
 	BriefSinceUnixMs int64 `protobuf:"varint,14,opt,name=brief_since_unix_ms,json=briefSinceUnixMs,proto3" json:"brief_since_unix_ms,omitempty"`
 	// With a quorum: the greatest 16 final ranks that had been reported when the term started.
 	FinalRanks []*FinalRank `protobuf:"bytes,15,rep,name=final_ranks,json=finalRanks,proto3" json:"final_ranks,omitempty"`
-	// The leader has told its work to stop, for a handover.
+	// The leader has told its work to stop for a handover that has failed. A proclamation clears this.
 	Stopping      bool `protobuf:"varint,16,opt,name=stopping,proto3" json:"stopping,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1716,9 +1716,9 @@ type UpdateCandidateRequest struct {
 	// term; 0 is the vacancy before the first. A `rank` without this, or `ineligible`, withdraws the
 	// report.
 	EndedEpoch *int64 `protobuf:"varint,11,opt,name=ended_epoch,json=endedEpoch,proto3,oneof" json:"ended_epoch,omitempty"`
-	// Only for the leader: it has told its work to stop for a handover, and cannot take that back. If
-	// its term outlasts the handover, the election has a problem.
-	Stopping      bool `protobuf:"varint,12,opt,name=stopping,proto3" json:"stopping,omitempty"`
+	// Set by a leader that has told its work to stop for a handover which has ended since: the token of
+	// its term. Only `name` goes with it, so that servers before 0.7.0 refuse the request.
+	StoppingToken int64 `protobuf:"varint,12,opt,name=stopping_token,json=stoppingToken,proto3" json:"stopping_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1830,11 +1830,11 @@ func (x *UpdateCandidateRequest) GetEndedEpoch() int64 {
 	return 0
 }
 
-func (x *UpdateCandidateRequest) GetStopping() bool {
+func (x *UpdateCandidateRequest) GetStoppingToken() int64 {
 	if x != nil {
-		return x.Stopping
+		return x.StoppingToken
 	}
-	return false
+	return 0
 }
 
 type UpdateCandidateResponse struct {
@@ -4371,7 +4371,7 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\vUNSPECIFIED\x10\x00\x12\n" +
 	"\n" +
 	"\x06QUEUED\x10\x01\x12\v\n" +
-	"\aLEADING\x10\x02\"\xb2\x04\n" +
+	"\aLEADING\x10\x02\"\xbd\x04\n" +
 	"\x16UpdateCandidateRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
 	"\n" +
@@ -4388,8 +4388,8 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\x0ereplace_labels\x18\n" +
 	" \x01(\bR\rreplaceLabels\x12$\n" +
 	"\vended_epoch\x18\v \x01(\x03H\x04R\n" +
-	"endedEpoch\x88\x01\x01\x12\x1a\n" +
-	"\bstopping\x18\f \x01(\bR\bstopping\x1a9\n" +
+	"endedEpoch\x88\x01\x01\x12%\n" +
+	"\x0estopping_token\x18\f \x01(\x03R\rstoppingToken\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\v\n" +

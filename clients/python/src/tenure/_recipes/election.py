@@ -305,7 +305,8 @@ class Term(Held):
     def on_handover(self, callback: Callable[[str], object]) -> None:
         """Call `callback` with the successor's ID when a planned switchover asks for it.
 
-        If the leader resigns in time, the successor leads in the same revision.
+        If the leader resigns in time, the successor leads in the same revision. If it takes longer, the
+        election is reported as vacant until it resigns or calls `proclaim`.
         """
         self._acquisition.listen(callback)
 
@@ -401,6 +402,16 @@ class _Campaign(Acquisition):
 
         unsubscribe = election._stopped.on_set(self.loss.set)
         self.stopped.on_set(lambda _: unsubscribe())
+
+    def _outlast_request(self) -> None:
+        self.cluster.spawn(self._report_stopping())
+
+    async def _report_stopping(self) -> None:
+        request = {"name": self.name, "stopping_token": self.token}
+        try:
+            await self.call("/v1/elections/update-candidate", request)
+        except Error as error:
+            log.warning("cannot report that the leader of %s is stopping: %s", self.subject, error)
 
     async def request(self, give_up: float) -> list[Message]:
         await self._take_turn(give_up)

@@ -60,7 +60,8 @@ final class Acquisition {
 
   private volatile long token;
   private String loss = "";
-  private volatile @Nullable String releaseRequest;
+  private @Nullable String releaseRequest;
+  private boolean wasRequestPolled;
 
   /** The type of the error with which a leader's work has failed. Its text may contain secrets. */
   private volatile String failure = "";
@@ -164,8 +165,23 @@ final class Acquisition {
       announce(entry.object("handover").text("to_candidate_id"));
     } else if (entry.has("release_requested")) {
       announce(entry.object("release_requested").text("reason"));
-    } else {
+    } else if (releaseRequest != null) {
+      if (claim.isTerm() && (wasRequestPolled || !requestListeners.isEmpty())) {
+        Threads.start(this::reportStopping);
+      }
       releaseRequest = null;
+      wasRequestPolled = false;
+    }
+  }
+
+  /** Tells the cluster that a term outlasts a handover which its work has received. */
+  private void reportStopping() {
+    Json request = Json.of("name", claim.name()).with("stopping_token", token);
+    try {
+      Limit limit = Limit.after(session.cluster.timeout);
+      session.cluster.send(session.call("/v1/elections/update-candidate", request), limit);
+    } catch (TenureException e) {
+      Log.warning("cannot report the stopping leader of " + claim.subject() + ": " + e.getMessage());
     }
   }
 
@@ -325,7 +341,10 @@ final class Acquisition {
   }
 
   boolean isReleaseRequested() {
-    return releaseRequest != null;
+    synchronized (session) {
+      wasRequestPolled = releaseRequest != null;
+      return wasRequestPolled;
+    }
   }
 
   /** Lets a loss or a request to stop interrupt the current thread, until {@link #detach}. */

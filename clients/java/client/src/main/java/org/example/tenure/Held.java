@@ -96,7 +96,8 @@ public final class Held implements AutoCloseable {
 
   /**
    * Calls the listener, on its own thread, with the reason of a request to release a lock, or with
-   * the successor to which a term should be handed over. A pending request counts.
+   * the successor to which a term should be handed over. A pending request counts. If the term
+   * outlasts the handover, its election is reported as vacant.
    */
   public void onReleaseRequested(Consumer<String> listener) {
     acquisition.onReleaseRequested(Objects.requireNonNull(listener, "listener"));
