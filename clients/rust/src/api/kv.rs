@@ -2,8 +2,6 @@
 //! every write becomes a transaction that compares the guard's key, so that it works with any etcd
 //! server.
 
-use std::future::IntoFuture;
-
 use futures::future::BoxFuture;
 use tenure_grpc::etcdserverpb::kv_client::KvClient;
 use tenure_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -202,9 +200,11 @@ impl Get {
         self.range.sort_order = order.into();
         self
     }
+}
 
-    pub(crate) fn into_op(self) -> RequestOp {
-        RequestOp { request: Some(Op::RequestRange(self.range)) }
+impl From<Get> for RequestOp {
+    fn from(get: Get) -> RequestOp {
+        RequestOp { request: Some(Op::RequestRange(get.range)) }
     }
 }
 
@@ -244,9 +244,11 @@ impl Put {
         self.put.ignore_lease = true;
         self
     }
+}
 
-    pub(crate) fn into_op(self) -> RequestOp {
-        RequestOp { request: Some(Op::RequestPut(self.put)) }
+impl From<Put> for RequestOp {
+    fn from(put: Put) -> RequestOp {
+        RequestOp { request: Some(Op::RequestPut(put.put)) }
     }
 }
 
@@ -261,7 +263,7 @@ impl IntoFuture for Put {
                 self.kv.client.call(Retry::IfNotExecuted, self.put, send).await?.header
             } else {
                 let kv = self.kv.clone();
-                let result = kv.send_guarded(self.into_op()).await?;
+                let result = kv.send_guarded(self.into()).await?;
                 match result.response {
                     Some(OpResponse::ResponsePut(put)) => put.header,
                     // The guards held, so the put was executed. Only its revision is unknown.
@@ -302,7 +304,7 @@ impl Delete {
             self.kv.client.call(Retry::IfNotExecuted, self.delete, send).await?
         } else {
             let kv = self.kv.clone();
-            let result = kv.send_guarded(self.into_op()).await?;
+            let result = kv.send_guarded(self.into()).await?;
             match result.response {
                 Some(OpResponse::ResponseDeleteRange(response)) => response,
                 _ => return Err(Error::Unknown("unexpected response type for a delete".into())),
@@ -311,9 +313,11 @@ impl Delete {
 
         Ok((response.deleted, response.header.map_or(0, |header| header.revision)))
     }
+}
 
-    pub(crate) fn into_op(self) -> RequestOp {
-        RequestOp { request: Some(Op::RequestDeleteRange(self.delete)) }
+impl From<Delete> for RequestOp {
+    fn from(delete: Delete) -> RequestOp {
+        RequestOp { request: Some(Op::RequestDeleteRange(delete.delete)) }
     }
 }
 

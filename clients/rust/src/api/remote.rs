@@ -5,7 +5,6 @@ use tenure_proto::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnRes
 use tenure_recipes::{Cause, Change, Changes, Failure, Outage, Primitives, TimeLeft};
 
 use super::kv;
-use super::lease::Leases;
 use super::watch::{Watch, WatchBuilder};
 use crate::connection::client::{Client, Retry};
 use crate::connection::error::Error;
@@ -31,18 +30,13 @@ impl Remote {
             Ok(_) | Err(_) => Failure::Compacted { at: revision + 1 },
         }
     }
-
-    fn leases(&self) -> Leases {
-        Leases::new(self.client.clone())
-    }
 }
 
 impl Primitives for Remote {
     type Changes = Watch;
 
     async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse, Failure> {
-        let send = |channel, request| async move { kv::client(channel).txn(request).await };
-        Ok(self.client.call(Retry::IfNotExecuted, txn, send).await?)
+        Ok(self.client.kv().send_txn(txn).await?)
     }
 
     async fn range(&self, range: RangeRequest) -> Result<RangeResponse, Failure> {
@@ -64,19 +58,19 @@ impl Primitives for Remote {
     }
 
     async fn grant(&self, lease: i64, ttl_s: i64) -> Result<i64, Failure> {
-        Ok(self.leases().grant_with_retry(Retry::IfNotExecuted, lease, ttl_s).await?)
+        Ok(self.client.leases().grant_with_retry(Retry::IfNotExecuted, lease, ttl_s).await?)
     }
 
     async fn keep_alive(&self, lease: i64) -> Result<Option<i64>, Failure> {
-        self.leases().keep_alive(lease).await.map_err(read_failure)
+        self.client.leases().keep_alive(lease).await.map_err(read_failure)
     }
 
     async fn revoke(&self, lease: i64) -> Result<bool, Failure> {
-        Ok(self.leases().revoke_with_retry(Retry::IfNotExecuted, lease).await?)
+        Ok(self.client.leases().revoke_with_retry(Retry::IfNotExecuted, lease).await?)
     }
 
     async fn time_to_live(&self, lease: i64) -> Result<Option<TimeLeft>, Failure> {
-        let ttl = self.leases().time_to_live(lease).await.map_err(read_failure)?;
+        let ttl = self.client.leases().time_to_live(lease).await.map_err(read_failure)?;
         Ok(ttl.map(|ttl| TimeLeft { remaining_s: ttl.remaining_s, granted_s: ttl.granted_s }))
     }
 }

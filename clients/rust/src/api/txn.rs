@@ -5,7 +5,7 @@ use tenure_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use tenure_proto::etcdserverpb::{Compare, RequestOp, ResponseOp, TxnRequest};
 
 use super::key;
-use super::kv::{Delete, Get, Kv, Put};
+use super::kv::Kv;
 use crate::connection::error::Error;
 
 /// A transaction under construction. [`Txn::commit`] sends it.
@@ -69,24 +69,6 @@ impl Txn {
         let response = self.kv.send_txn(self.txn).await?;
         let revision = response.header.map_or(0, |header| header.revision);
         Ok(Outcome { succeeded: response.succeeded, revision, responses: response.responses })
-    }
-}
-
-impl From<Get> for RequestOp {
-    fn from(get: Get) -> RequestOp {
-        get.into_op()
-    }
-}
-
-impl From<Put> for RequestOp {
-    fn from(put: Put) -> RequestOp {
-        put.into_op()
-    }
-}
-
-impl From<Delete> for RequestOp {
-    fn from(delete: Delete) -> RequestOp {
-        delete.into_op()
     }
 }
 

@@ -98,7 +98,7 @@ impl Users {
         };
 
         let user = self.client.call(Retry::Idempotent, AuthStatusRequest {}, send).await?;
-        if user.is_some() || !self.client.has_user() {
+        if user.is_some() || !self.client.login().has_user() {
             return Ok(user);
         }
 

@@ -4,7 +4,6 @@
 //! returns an error.
 
 use std::collections::VecDeque;
-use std::future::IntoFuture;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -331,7 +330,7 @@ impl Watch {
     /// reopened, or stores the permanent error.
     fn handle_cancellation(&mut self, response: &WatchResponse) -> bool {
         // A member reports a missing or invalid token here, and not when the stream opens.
-        let needs_login = self.client.may_log_in_after(&response.cancel_reason);
+        let needs_login = self.client.login().is_needed_after_reason(&response.cancel_reason);
         if response.canceled && needs_login && self.logins < LOGINS_MAX {
             self.logins += 1;
             self.stream = None;

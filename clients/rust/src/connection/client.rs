@@ -1,7 +1,6 @@
 //! A connection to a cluster. Sends a call to one member after another until one responds, for as
 //! long as the kind of call allows. The requests themselves are built in the other files.
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -146,17 +145,8 @@ impl Client {
         self.generation.map_or(Ok(()), |generation| self.pool().pin.check(generation))
     }
 
-    /// Returns whether a stream's cancel `reason` is an auth error that logging in could fix.
-    pub(crate) fn may_log_in_after(&self, reason: &str) -> bool {
-        self.shared.login.is_needed_after_reason(reason)
-    }
-
-    pub(crate) fn has_user(&self) -> bool {
-        self.shared.login.has_user()
-    }
-
-    pub(crate) fn has_logged_in(&self) -> bool {
-        self.shared.login.has_succeeded()
+    pub(crate) fn login(&self) -> &Login {
+        &self.shared.login
     }
 
     /// Logs in again to replace the current auth token, trying the members in turn.

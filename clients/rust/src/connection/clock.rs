@@ -34,11 +34,8 @@ impl Moment {
 
     #[cfg(unix)]
     fn of_system() -> Moment {
-        let now = clock_gettime(CLOCK);
         // Never negative, as it counts from the machine's start.
-        let seconds = u64::try_from(now.tv_sec).unwrap_or_default();
-        let nanoseconds = u32::try_from(now.tv_nsec).unwrap_or_default();
-        Moment(Duration::new(seconds, nanoseconds))
+        Moment(Duration::try_from(clock_gettime(CLOCK)).unwrap_or_default())
     }
 
     #[cfg(windows)]

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::error::Error as _;
+use std::iter::successors;
 
 use prost::Message;
 use tenure_recipes::{Cause, Failure, Outage};
@@ -204,20 +205,17 @@ impl Fault {
     }
 
     /// Prefixes the message of a transient fault with the address of the member that failed.
-    pub(crate) fn with_address(self, address: &str) -> Fault {
-        match self {
-            Fault::NotConnected(text) => Fault::NotConnected(format!("{address}: {text}")),
-            Fault::NotExecuted(text) => Fault::NotExecuted(format!("{address}: {text}")),
-            Fault::Untrusted(text) => Fault::Untrusted(format!("{address}: {text}")),
-            Fault::Busy { text, may_be_executed } => {
-                Fault::Busy { text: format!("{address}: {text}"), may_be_executed }
-            }
-            Fault::Lost(text) => Fault::Lost(format!("{address}: {text}")),
-            Fault::WrongCluster { text, was_executed } => {
-                Fault::WrongCluster { text: format!("{address}: {text}"), was_executed }
-            }
-            other => other,
+    pub(crate) fn with_address(mut self, address: &str) -> Fault {
+        match &mut self {
+            Fault::NotConnected(text)
+            | Fault::NotExecuted(text)
+            | Fault::Untrusted(text)
+            | Fault::Busy { text, .. }
+            | Fault::Lost(text)
+            | Fault::WrongCluster { text, .. } => *text = format!("{address}: {text}"),
+            Fault::Unsuitable(_) | Fault::Definite(_) => {}
         }
+        self
     }
 
     /// Converts the fault to the caller's error. `context` is appended to transient errors.
@@ -291,24 +289,17 @@ fn is_tls_rejection(status: &Status) -> bool {
 /// Returns whether the request was never sent: no connection was made, or the connection closed
 /// while the request was still queued, as happens when a server is stopped.
 fn never_sent(status: &Status) -> bool {
-    let mut cause = status.source();
-    while let Some(error) = cause {
-        if error.is::<ConnectError>() || error.downcast_ref().is_some_and(hyper::Error::is_canceled) {
-            return true;
-        }
-        cause = error.source();
-    }
-    false
+    let mut causes = successors(status.source(), |&error| error.source());
+    causes.any(|error| {
+        error.is::<ConnectError>() || error.downcast_ref().is_some_and(hyper::Error::is_canceled)
+    })
 }
 
 /// Returns the message of the innermost error, usually an OS error. The errors that wrap it add
 /// nothing useful for users.
 fn root_cause(status: &Status) -> String {
-    let mut cause: &dyn std::error::Error = status;
-    while let Some(source) = cause.source() {
-        cause = source;
-    }
-    cause.to_string()
+    let causes = successors(status.source(), |&error| error.source());
+    causes.last().unwrap_or(status).to_string()
 }
 
 /// Describes a lost response, with a hint if the symptoms point to an HTTP/1 proxy.

@@ -340,7 +340,9 @@ impl Candidate {
     /// Returns whether to retry after a refusal. The cluster reports a missing permission, but only an exit
     /// stops the rollout of a wrong password.
     fn outlasts(&self, error: &Error) -> bool {
-        error.is_temporary() || error.is_denied() || (error.is_unauthorized() && self.client.has_logged_in())
+        error.is_temporary()
+            || error.is_denied()
+            || (error.is_unauthorized() && self.client.login().has_succeeded())
     }
 
     /// Logs the error that ends the loop, because nothing may await its task.

@@ -3,7 +3,6 @@
 //! that a repeated request continues at the same position in the queue.
 
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -164,10 +163,7 @@ impl Lock {
     /// queue. Acquiring the lock again while holding the returned [`Locked`] is not detected as a
     /// deadlock, because that value can move to another task.
     pub async fn acquire(&self) -> Result<Locked, Error> {
-        match self.acquire_with_timeout(None).await? {
-            Some(locked) => Ok(locked),
-            None => Err(Error::refused("an unlimited wait timed out")),
-        }
+        self.acquire_with_timeout(None).await?.ok_or_else(|| Error::refused("an unlimited wait timed out"))
     }
 
     /// Acquires the lock if it is available now. Returns `None` if it is not.

@@ -25,7 +25,7 @@ use super::resolver::Resolver;
 use crate::api::stubs::registry;
 use crate::connection::backoff::Backoff;
 use crate::connection::client::{Client, Retry};
-use crate::connection::clock::{Moment, sleep_until, unix_ms, whole_seconds};
+use crate::connection::clock::{Moment, seconds, sleep_until, unix_ms, whole_seconds};
 use crate::connection::error::Error;
 use crate::connection::lifecycle::Resource;
 use crate::connection::pin::Generation;
@@ -247,7 +247,8 @@ impl Instance {
         self.client.pool().look_for_split();
 
         let ttl = match response.outcome() {
-            RegisterOutcome::Registered => ttl_from_seconds(response.ttl_s),
+            // At least one second, so that heartbeats cannot spin.
+            RegisterOutcome::Registered => seconds(response.ttl_s.max(1)),
             RegisterOutcome::AlreadyRegistered => {
                 let text = format!(
                     "instance {id} of {service} is already registered by another process; give each \
@@ -282,14 +283,13 @@ impl Instance {
         // Use separate tasks, so that a blocking health check does not delay heartbeats.
         shared.spawn(send_heartbeats(shared.clone(), generation, ttl, sent));
         shared.set_check(self.check);
-        Ok(Registered { client: self.client, shared })
+        Ok(Registered { shared })
     }
 }
 
 /// A registered instance. Others can find it for as long as this value exists. If it is dropped
 /// without [`Registered::deregister`], the instance counts as lost after its TTL.
 pub struct Registered {
-    client: Client,
     shared: Arc<Shared>,
 }
 
@@ -362,7 +362,7 @@ impl Registered {
             desired.clone()
         };
 
-        let response = self.client.admin().register(desired.register_request()).await;
+        let response = self.shared.client.admin().register(desired.register_request()).await;
         // The TTL may be shorter now. The response to a heartbeat sets the new interval.
         self.shared.changed.notify_one();
         if is_registered(&response?, &desired.registration) {
@@ -636,10 +636,5 @@ impl Shared {
 /// Returns the TTL in a response, or `previous` if the response has no TTL because the
 /// instance is bound to a session.
 fn renewed_ttl(ttl_s: i64, previous: Duration) -> Duration {
-    if ttl_s > 0 { ttl_from_seconds(ttl_s) } else { previous }
-}
-
-/// Converts a TTL to a duration of at least one second, so that heartbeats cannot spin.
-fn ttl_from_seconds(count: i64) -> Duration {
-    Duration::from_secs(u64::try_from(count).unwrap_or_default().max(1))
+    if ttl_s > 0 { seconds(ttl_s) } else { previous }
 }

@@ -156,10 +156,7 @@ async fn follow(
             mirror.discard_partial_snapshot();
         }
 
-        let changed = match response.event {
-            Some(event) => mirror.apply(event),
-            None => false,
-        };
+        let changed = response.event.is_some_and(|event| mirror.apply(event));
 
         sender.send_modify(|state| {
             state.last_received = Moment::now();
