@@ -22,10 +22,8 @@ export class Campaign {
   readonly #stops: Stops;
   /** The candidacies since the last stable term. */
   #retries = 0;
-  /** The failed terms in a row. */
-  #failures = 0;
-  /** The refusals since the last term. */
-  #refusals = 0;
+  /** The refusals and failed terms since a term has ended without a failure. */
+  #setbacks = 0;
   #lastRefusal = "";
 
   constructor(
@@ -62,7 +60,7 @@ export class Campaign {
     // Unlike `lose`, this keeps the grace period, because no successor starts before the work has stopped.
     const reason = `${granted.subject} is lost: the campaign was stopped`;
     granted.stopped.onSet(onAny(this.callerStops, () => granted.loss.set(new LostError(reason))));
-    this.#refusals = 0;
+    this.#lastRefusal = "";
 
     let wasToldToStop = false;
     const serve = async (term: Held): Promise<void> => {
@@ -87,19 +85,19 @@ export class Campaign {
       this.#warn(error);
     }
 
-    if (granted.hasFailed) return setbackPause(this.#failures++);
-    this.#failures = 0;
+    if (granted.hasFailed) return setbackPause(this.#setbacks++);
+    this.#setbacks = 0;
     return backoff(this.#retries++);
   }
 
   /** Returns the pause after a failed candidacy. Throws an error that neither time nor an operator repairs. */
   #pauseAfter(error: unknown): number {
     if (isDenied(error, this.holder.cluster.hasLoggedIn) || isRefusal(error, "QUOTA", "QUEUE_FULL")) {
-      if (this.#refusals === 0 || describe(error) !== this.#lastRefusal) {
+      if (describe(error) !== this.#lastRefusal) {
         this.holder.cluster.settings.warn(`a candidacy in ${this.claim.name} was refused; retrying`, error);
       }
       this.#lastRefusal = describe(error);
-      return setbackPause(this.#refusals++);
+      return setbackPause(this.#setbacks++);
     }
 
     if (!this.#isTemporary(error)) throw error;

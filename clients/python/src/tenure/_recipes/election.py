@@ -190,8 +190,8 @@ class Retry:
         self._was_refused = False
         self._elected = -math.inf
         self._term: Acquisition | None = None
-        self._refusal_pauses = _Pauses()
-        self._failure_pauses = _Pauses()
+        #: The latest pause after a refusal or a failed term, until a term ends without a failure.
+        self._setback = 0.0
         #: The kinds of errors that were reported since the last term.
         self._reported: set[object] = set()
 
@@ -212,7 +212,6 @@ class Retry:
         self._is_standing = False
         self._elected = _clock.now()
         self._term = term
-        self._refusal_pauses = _Pauses()
         self._reported.clear()
 
     def outlasts(self, error: Exception) -> bool:
@@ -234,14 +233,13 @@ class Retry:
         await wait_any(*self._ends, timeout=self._next_pause())
 
     def _next_pause(self) -> float:
-        if self._is_standing and self._was_refused:
-            return min(next(self._refusal_pauses), self._give_up - _clock.now())
-        if self._is_standing:
+        if self._is_standing and not self._was_refused:
             return self._backoff.pause()
-        if self._term is not None and self._term.failure:
-            return next(self._failure_pauses)
+        if self._is_standing or (self._term is not None and self._term.failure):
+            self._setback = min(max(2 * self._setback, _PAUSE_MIN), _PAUSE_MAX)
+            return min(self._setback, self._give_up - _clock.now()) if self._is_standing else self._setback
 
-        self._failure_pauses = _Pauses()
+        self._setback = 0
         if _clock.now() - self._elected < _BRIEF_TERM:
             return self._backoff.pause()
         self._backoff = Backoff()
@@ -272,17 +270,6 @@ class Retry:
         if kind not in self._reported:
             self._reported.add(kind)
             warn(text)
-
-
-class _Pauses:
-    """Pauses that double. The finalizer of a generator could swallow the exception of a signal."""
-
-    _pause = _PAUSE_MIN
-
-    def __next__(self) -> float:
-        pause = self._pause
-        self._pause = min(2 * pause, _PAUSE_MAX)
-        return pause
 
 
 def _is_failure(error: BaseException) -> bool:

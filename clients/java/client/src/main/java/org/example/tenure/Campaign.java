@@ -20,8 +20,7 @@ final class Campaign {
   private final Election election;
   private final Consumer<RuntimeException> onRefused;
   private volatile boolean isStopped;
-  private double pauseAfterRefusal = FIRST_PAUSE_SECONDS;
-  private double pauseAfterFailure = FIRST_PAUSE_SECONDS;
+  private double pauseSeconds = FIRST_PAUSE_SECONDS;
 
   /** Creates a campaign, whose failure the client reports until {@link #stop}. */
   Campaign(Holder holder, Election election, Claim claim, Consumer<RuntimeException> onRefused) {
@@ -51,10 +50,9 @@ final class Campaign {
         serve(term, task);
       }
 
-      if (term != null && term.acquisition.hasFailed()) {
-        pauseAfterFailure = pause(pauseAfterFailure);
-      } else if (failure != null) {
-        pauseAfterRefusal = pause(pauseAfterRefusal);
+      if (failure != null || (term != null && term.acquisition.hasFailed())) {
+        life().atMost(pauseSeconds).sleep();
+        pauseSeconds = Math.min(pauseSeconds * 2, PAUSE_SECONDS_MAX);
       } else if (Clock.now() - start < SHORT_TERM_SECONDS) {
         backoff.pause(life());
       } else {
@@ -84,7 +82,6 @@ final class Campaign {
   /** Records that the server has accepted the candidate. */
   void onStanding() {
     failure = null;
-    pauseAfterRefusal = FIRST_PAUSE_SECONDS;
   }
 
   private void report(RuntimeException error) {
@@ -116,14 +113,8 @@ final class Campaign {
     }
 
     if (!term.acquisition.hasFailed()) {
-      pauseAfterFailure = FIRST_PAUSE_SECONDS;
+      pauseSeconds = FIRST_PAUSE_SECONDS;
     }
-  }
-
-  /** Sleeps, and returns the length of the next pause. */
-  private double pause(double seconds) {
-    life().atMost(seconds).sleep();
-    return Math.min(seconds * 2, PAUSE_SECONDS_MAX);
   }
 
   private Limit life() {
