@@ -181,7 +181,8 @@ final class Acquisition {
       Limit limit = Limit.after(session.cluster.timeout);
       session.cluster.send(session.call("/v1/elections/update-candidate", request), limit);
     } catch (TenureException e) {
-      Log.warning("cannot report the stopping leader of " + claim.subject() + ": " + e.getMessage());
+      Log.warning(
+          "cannot report the stopping leader of " + claim.subject() + ": " + e.getMessage());
     }
   }
 

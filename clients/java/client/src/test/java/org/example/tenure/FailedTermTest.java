@@ -105,7 +105,8 @@ final class FailedTermTest extends ClientTestBase {
   }
 
   private void failTransfer() throws Exception {
-    String command = "$0/tenure transfer $1 --to next --deadline 2s 2>&1 | grep 'did not hand over'";
+    String command =
+        "$0/tenure transfer $1 --to next --deadline 2s 2>&1 | grep 'did not hand over'";
     Fixtures.run("sh", "-c", command, Fixtures.variable("TENURE_BIN"), name);
   }
 
