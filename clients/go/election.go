@@ -258,7 +258,7 @@ func (t *Term) Epoch() int64 { return t.epoch }
 
 // Handover receives the successor's ID when a planned switchover asks this leader to return. If it
 // does so in time, the successor leads in the same revision. If it has received the ID and takes longer,
-// the election is reported as vacant until it returns or calls Proclaim.
+// the election is reported as vacant until it returns.
 func (t *Term) Handover() <-chan string { return t.acquisition.requests() }
 
 // reportStopping tells the cluster that a term outlasts a handover which its work has received.

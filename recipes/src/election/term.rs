@@ -53,8 +53,7 @@ impl<P: Primitives> Elections<P> {
                 return respond(outcome, state.revision);
             }
 
-            let value = request.value.clone();
-            let updated = ElectionTerm { value, seq: request.seq, stopping: false, ..term.clone() };
+            let updated = ElectionTerm { value: request.value.clone(), seq: request.seq, ..term.clone() };
             let result = self.commit(update_term_txn(&keys, &state, &updated)).await;
             if let Attempt::Done(revision) = attempts.record(&keys, result)? {
                 return respond(ProclaimOutcome::Proclaimed, revision);

@@ -26,8 +26,8 @@ const REPAIR_REPLICAS: &str = "see `tenure why {}` and the candidates' logs; if 
 const STOP_DUPLICATE: &str = "unless it has just restarted, stop one of them; two databases with one ID can \
     acknowledge a commit that a failover loses";
 const END_PREEMPTION: &str = "run `tenure policy election {} --preemption never`, and use `tenure transfer`";
-const END_TERM: &str = "end what keeps its work from stopping, or run `tenure break {} --token TOKEN` \
-    with the token that `tenure why {}` shows; for a command, `tenure elect --stop-timeout` prevents this";
+const END_TERM: &str = "end what keeps its work from stopping, or run `tenure transfer {} --to ID --force`; \
+    for a command, `tenure elect --stop-timeout` prevents this";
 const GRANT_PERMISSION: &str =
     "run `tenure grant USER election {}`, or stop that candidate if it has the wrong election or user";
 const REPLACE_LEADER: &str = "read the leader's log for the result of its health check; to let another \
@@ -113,6 +113,12 @@ impl Election {
         }
     }
 
+    /// Returns how the last term ended if its leader left only for a successor, who has not come.
+    fn failed_handover(&self) -> Option<&'static str> {
+        let term = self.term.as_ref()?;
+        (term.stopping || term.end() == End::Transferred).then_some("stopped for a transfer that has failed")
+    }
+
     /// Reports a vacancy at once if it cannot end by itself, and otherwise once it has lasted too long.
     fn vacancy(&self, name: &str, cluster_id: u64, now_unix_ms: i64) -> Option<Problem> {
         let (ended_epoch, ended_unix_ms) =
@@ -122,7 +128,8 @@ impl Election {
         let Some(first_unix_ms) = self.candidates.iter().map(|candidate| candidate.since_unix_ms).min()
         else {
             let id = self.last_leader().map_or("", |leader| &leader.id);
-            return Some(problem(&format!("has no leader and no candidates: {id} {}", self.failure()?)));
+            let cause = self.failure().or_else(|| self.failed_handover())?;
+            return Some(problem(&format!("has no leader and no candidates: {id} {cause}")));
         };
 
         // After an orderly end, a leader is missed only since a candidate has stood.
@@ -257,8 +264,8 @@ fn unready_leader(name: &str, term: &ElectionTerm, now_unix_ms: i64) -> Option<P
 fn stopped_leader(name: &str, term: &ElectionTerm) -> Option<Problem> {
     let id = &term.leader.as_ref().filter(|_| term.stopping)?.id;
     let predicate = format!(
-        "has no working leader: {id} has told its work to stop for a transfer that has failed, and has \
-         not resigned"
+        "may have no working leader: {id} has told its work to stop for a transfer that has failed, and \
+         has not resigned"
     );
     Some(Problem::new(Code::ElectionVacant, name, predicate).with_remedy(END_TERM))
 }

@@ -189,6 +189,27 @@ fn command_that_outlasts_its_transfer_is_a_problem() {
     until("it is reported", || member.ok("why db").contains("hung has told its work to stop"));
 }
 
+#[test]
+fn checked_command_that_outlasts_its_transfer_is_a_problem_once_its_check_fails() {
+    let member = Single::start(&[]);
+    let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let value = server.local_addr().unwrap().to_string();
+    let flags = ["--value", &value, "--check", "tcp", "--every", "1s", "--endpoints", &member.address()];
+    let command = ["sh", "-c", "trap '' TERM; $0 put trapped yes; sleep 60", env!("CARGO_BIN_EXE_tenure")];
+    let _hung = Running::start(&[&["elect", "db", "--id", "hung"][..], &flags, &["--"], &command].concat());
+    until("the command ignores SIGTERM", || member.run("get trapped").status.success());
+    until("the check has passed", || election(&member)["term"]["value"] == value);
+    let _next = stand(&member, "next", &[]);
+    until("the target stands", || election(&member)["candidates"][0] == "next");
+
+    let is_reported = || member.ok("why db").contains("hung has told its work to stop");
+    assert!(member.err("transfer db --to next --deadline 1s").1.contains("did not hand over"));
+    assert!(!is_reported());
+
+    drop(server);
+    until("it is reported", is_reported);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn full_store_refuses_a_transfer_whose_quorum_needs_the_leader() {
     let member = Single::start(&[]);

@@ -74,7 +74,7 @@ impl Term {
 
     /// Waits until a planned switchover asks this leader to step down. If the leader's code returns
     /// before the switchover's deadline, leadership passes to the successor atomically. If it runs
-    /// longer, the election is reported as vacant until it returns or calls [`Term::proclaim`].
+    /// longer, the election is reported as vacant until it returns.
     pub async fn handover(&self) -> Handover {
         let handover = self.peek_handover().await;
         if !self.is_stopping.swap(true, Ordering::Relaxed) {
@@ -83,14 +83,15 @@ impl Term {
         handover
     }
 
-    /// Works like [`Term::handover`], but leaves it to the caller to notice work that no longer serves.
+    /// Works like [`Term::handover`], but leaves it to the caller to call `report_failed_handover`.
     #[doc(hidden)]
     pub async fn peek_handover(&self) -> Handover {
         self.grant().wait_for(|status| status.handover.clone()).await
     }
 
-    /// Tells the cluster if the term outlasts the handover.
-    async fn report_failed_handover(self) {
+    /// Tells the cluster that the work is stopping, if the term goes on when no handover is pending.
+    #[doc(hidden)]
+    pub async fn report_failed_handover(self) {
         let is_over = |status: &Status| (status.handover.is_none() || status.end.is_some()).then_some(());
         self.grant().wait_for(is_over).await;
         self.is_stopping.store(false, Ordering::Relaxed);

@@ -249,30 +249,57 @@ fn quorum_with_preemption_is_a_problem() {
     assert!(problems(&fixture)[0].remedy.contains("--preemption never"));
 }
 
+fn report_stopping(fixture: &Fixture, stopping_token: i64) -> Vec<Code> {
+    let request = UpdateCandidateRequest { name: NAME.into(), stopping_token, ..Default::default() };
+    let elections = fixture.elections();
+    run(async move { elections.update_candidate(&request).await }).unwrap();
+    codes_after(fixture, 1)
+}
+
 #[test]
-fn stopping_leader_is_a_problem_until_it_proclaims_or_resigns() {
+fn transfer_whose_target_leaves_before_the_resignation_is_a_problem() {
     let fixture = election();
     fixture.stand("a", 1);
     fixture.stand("b", 2);
-    let report = |stopping_token| {
-        let name = super::fixture::NAME.into();
-        let request = UpdateCandidateRequest { name, stopping_token, ..Default::default() };
-        let elections = fixture.elections();
-        run(async move { elections.update_candidate(&request).await }).unwrap();
-        codes_after(&fixture, 1)
-    };
+    fixture.transfer(super::fixture::transfer("t", "b"));
+    fixture.withdraw("b", 2);
+
+    report_stopping(&fixture, fixture.token());
+    fixture.resign_as(ElectionResignRequest { stand_again: false, ..resignation(&fixture) });
+    assert_eq!(codes_after(&fixture, 1), [ElectionVacant]);
+}
+
+#[test]
+fn transfer_whose_replicas_leave_during_the_vacancy_is_a_problem() {
+    let fixture = three_replicas();
+    fixture.transfer(super::fixture::transfer("t", "b"));
+    fixture.resign_as(ElectionResignRequest { stand_again: false, ..resignation(&fixture) });
+    fixture.withdraw("b", 2);
+    fixture.withdraw("c", 3);
+
+    assert_eq!(codes_after(&fixture, 1), [ElectionVacant]);
+    assert_eq!(
+        problems(&fixture)[0].predicate,
+        "has no leader and no candidates: a stopped for a transfer that has failed"
+    );
+}
+
+#[test]
+fn stopping_leader_is_a_problem_until_another_leads() {
+    let fixture = election();
+    fixture.stand("a", 1);
+    fixture.stand("b", 2);
 
     fixture.transfer(super::fixture::transfer("t", "b"));
     assert_eq!(codes_after(&fixture, 40), [], "a leader may ignore a transfer");
 
     let token = fixture.token();
-    assert_eq!(report(token), [ElectionVacant]);
-    fixture.proclaim(token, 1, "serving");
-    assert_eq!(codes_after(&fixture, 1), []);
+    assert_eq!(report_stopping(&fixture, token), [ElectionVacant]);
+    fixture.proclaim(token, 1, "draining");
+    assert_eq!(codes_after(&fixture, 1), [ElectionVacant]);
 
-    assert_eq!(report(token), [ElectionVacant]);
     fixture.resign(token);
-    assert_eq!(report(token), [], "a late report must not concern the next term");
+    assert_eq!(report_stopping(&fixture, token), [], "a late report must not concern the next term");
 }
 
 #[test]

@@ -273,7 +273,7 @@ impl Elect {
             }
         };
         let stop_request = async {
-            // A check knows whether the command still serves, and ends the term otherwise.
+            // A command that passes its check still serves.
             let handover = if check.is_some() { term.peek_handover().await } else { term.handover().await };
             progress.is_handing_over.set(true);
             format!("handover to {} requested", handover.to_candidate_id)
@@ -285,6 +285,9 @@ impl Elect {
     async fn watch_health(&self, term: &Term, check: Option<&LocalCheck>, progress: &Progress) -> Lost {
         let Some(check) = check else { return pending().await };
         wait_for_failure(check.clone(), term, &self.value).await;
+        if progress.is_handing_over.get() {
+            tokio::spawn(term.clone().report_failed_handover());
+        }
         if progress.is_stopping.get() || progress.is_handing_over.get() {
             // `--stop-timeout` kills the command by itself.
             tokio::time::sleep(self.stop.stop_timeout.map_or(STOPPING_PATIENCE, |_| Duration::MAX)).await;

@@ -990,7 +990,7 @@ type ElectionTerm struct {
 	BriefSinceUnixMs int64 `protobuf:"varint,14,opt,name=brief_since_unix_ms,json=briefSinceUnixMs,proto3" json:"brief_since_unix_ms,omitempty"`
 	// With a quorum: the greatest 16 final ranks that had been reported when the term started.
 	FinalRanks []*FinalRank `protobuf:"bytes,15,rep,name=final_ranks,json=finalRanks,proto3" json:"final_ranks,omitempty"`
-	// The leader has told its work to stop for a handover that has failed. A proclamation clears this.
+	// The leader has told its work to stop for a handover that has failed.
 	Stopping      bool `protobuf:"varint,16,opt,name=stopping,proto3" json:"stopping,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

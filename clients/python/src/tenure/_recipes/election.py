@@ -293,7 +293,7 @@ class Term(Held):
         """Call `callback` with the successor's ID when a planned switchover asks for it.
 
         If the leader resigns in time, the successor leads in the same revision. If it takes longer, the
-        election is reported as vacant until it resigns or calls `proclaim`.
+        election is reported as vacant until it resigns.
         """
         self._acquisition.listen(callback)
 
