@@ -116,7 +116,7 @@ impl Election {
     /// Returns how the last term ended if its leader left only for a successor, who has not come.
     fn failed_handover(&self) -> Option<&'static str> {
         let term = self.term.as_ref()?;
-        (term.stopping || term.end() == End::Transferred).then_some("stopped for a transfer that has failed")
+        (term.end() == End::Transferred).then_some("stopped for a transfer that has failed")
     }
 
     /// Reports a vacancy at once if it cannot end by itself, and otherwise once it has lasted too long.
@@ -263,10 +263,8 @@ fn unready_leader(name: &str, term: &ElectionTerm, now_unix_ms: i64) -> Option<P
 
 fn stopped_leader(name: &str, term: &ElectionTerm) -> Option<Problem> {
     let id = &term.leader.as_ref().filter(|_| term.stopping)?.id;
-    let predicate = format!(
-        "may have no working leader: {id} has told its work to stop for a transfer that has failed, and \
-         has not resigned"
-    );
+    let predicate =
+        format!("may have no working leader: {id} has told its work to stop, but has not resigned");
     Some(Problem::new(Code::ElectionVacant, name, predicate).with_remedy(END_TERM))
 }
 

@@ -1,7 +1,9 @@
 //! Tests the ranks and labels of `tenure elect`, and deposing with `tenure break`.
 
 use std::process::Command;
+use std::time::Duration;
 
+use rustix::process::Signal;
 use serde_json::{Value, json};
 use tenure_proto::etcdserverpb::AlarmRequest;
 
@@ -168,25 +170,42 @@ fn transfer_warns_if_the_quorum_needs_the_leader() {
 #[test]
 fn command_that_outlasts_its_transfer_is_a_problem() {
     let member = Single::start(&[]);
-    let _hung = Running::start(&[
-        "elect",
-        "db",
-        "--id",
-        "hung",
-        "--endpoints",
-        &member.address(),
-        "--",
-        "sh",
-        "-c",
-        "trap '' TERM; $0 put trapped yes; sleep 60",
-        env!("CARGO_BIN_EXE_tenure"),
-    ]);
-    until("the command ignores SIGTERM", || member.run("get trapped").status.success());
-    let _next = stand(&member, "next", &[]);
+    let _hung = lead_until_told(&member);
+    let next = stand(&member, "next", &[]);
     until("the target stands", || election(&member)["candidates"][0] == "next");
 
     assert!(member.err("transfer db --to next --deadline 2s").1.contains("did not hand over"));
     until("it is reported", || member.ok("why db").contains("hung has told its work to stop"));
+
+    next.signal(Signal::TERM);
+    until("the target has left", || election(&member)["candidates"] == json!([]));
+    member.ok("put exit yes");
+    until("the vacancy is reported", || member.ok("why db").contains("no candidates: hung"));
+}
+
+/// Starts a leader whose command ignores SIGTERM, and exits when the key `exit` exists.
+fn lead_until_told(member: &Single) -> Running {
+    let script = "trap '' TERM; $0 put trapped yes; until $0 get exit 2> /dev/null; do sleep 0.5; done";
+    let start = ["elect", "db", "--id", "hung", "--endpoints", &member.address()];
+    let leader =
+        Running::start(&[&start[..], &["--", "sh", "-c", script, env!("CARGO_BIN_EXE_tenure")]].concat());
+    until("the command ignores SIGTERM", || member.run("get trapped").status.success());
+    leader
+}
+
+#[test]
+#[ignore = "takes too long for the default run"]
+fn command_that_ignores_a_signal_is_a_problem_until_it_exits() {
+    let member = Single::start(&[]);
+    let hung = lead_until_told(&member);
+
+    hung.signal(Signal::TERM);
+    let report = || member.ok("why db").contains("hung has told its work to stop").then_some(());
+    tenure_harness::eventually("it is reported", Duration::from_secs(120), report);
+
+    member.ok("put exit yes");
+    assert_eq!(hung.wait_exit_code(), 0);
+    assert!(!member.ok("why db").contains("no candidates: hung"));
 }
 
 #[test]

@@ -78,12 +78,12 @@ impl Term {
     pub async fn handover(&self) -> Handover {
         let handover = self.peek_handover().await;
         if !self.is_stopping.swap(true, Ordering::Relaxed) {
-            self.session().core().client.pool().spawn(self.clone().report_failed_handover());
+            self.session().core().client.pool().spawn(self.clone().report_stopping());
         }
         handover
     }
 
-    /// Works like [`Term::handover`], but leaves it to the caller to call `report_failed_handover`.
+    /// Works like [`Term::handover`], but leaves it to the caller to call `report_stopping`.
     #[doc(hidden)]
     pub async fn peek_handover(&self) -> Handover {
         self.grant().wait_for(|status| status.handover.clone()).await
@@ -91,7 +91,7 @@ impl Term {
 
     /// Tells the cluster that the work is stopping, if the term goes on when no handover is pending.
     #[doc(hidden)]
-    pub async fn report_failed_handover(self) {
+    pub async fn report_stopping(self) {
         let is_over = |status: &Status| (status.handover.is_none() || status.end.is_some()).then_some(());
         self.grant().wait_for(is_over).await;
         self.is_stopping.store(false, Ordering::Relaxed);

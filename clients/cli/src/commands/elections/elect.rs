@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
+use futures::FutureExt;
 use tenure_client::proto::tenure::v1::ElectionResignRequest;
 use tenure_client::{Candidate, Client, Error, Held, ReplaceableSession, Term};
 
@@ -62,6 +63,8 @@ const UNHEALTHY_GRACE: Duration = Duration::from_secs(5);
 /// Further time for a command that was already asked to stop. A server fails its check during an orderly
 /// shutdown too.
 const STOPPING_PATIENCE: Duration = Duration::from_secs(60);
+/// Time after which the cluster is told of a command that a signal has not stopped, if nothing ends it.
+const STOPPING_SILENCE_MAX: Duration = Duration::from_secs(45);
 const UNHEALTHY: &str = "the health check keeps failing";
 
 #[derive(Args)]
@@ -215,8 +218,12 @@ impl Elect {
         let lead = |term: Term| async move {
             progress.is_elected.set(true);
             let result = self.lead(&term, check, progress).await;
-            let ending = progress.ending(&result);
+            let mut ending = progress.ending(&result);
             progress.exit_code.set(Some(result));
+            if progress.is_handing_over.get() && !progress.is_stopping.get() && has_no_successor(&term).await
+            {
+                ending = Some(("the command was stopped for a transfer that has failed".to_owned(), true));
+            }
             if let Some((note, failed)) = ending {
                 resign(&term, note, failed).await;
             }
@@ -278,7 +285,14 @@ impl Elect {
             progress.is_handing_over.set(true);
             format!("handover to {} requested", handover.to_candidate_id)
         };
-        running.wait_delaying_stop(loss, stop_request, async { progress.is_stopping.set(true) }).await
+        let on_stop = async {
+            progress.is_stopping.set(true);
+            if check.is_none() && self.stop.stop_timeout.is_none() {
+                let report = term.clone().report_stopping();
+                tokio::spawn(tokio::time::sleep(STOPPING_SILENCE_MAX).then(|()| report));
+            }
+        };
+        running.wait_delaying_stop(loss, stop_request, on_stop).await
     }
 
     /// Returns when the check keeps failing, or later if the command was already asked to stop.
@@ -286,7 +300,7 @@ impl Elect {
         let Some(check) = check else { return pending().await };
         wait_for_failure(check.clone(), term, &self.value).await;
         if progress.is_handing_over.get() {
-            tokio::spawn(term.clone().report_failed_handover());
+            tokio::spawn(term.clone().report_stopping());
         }
         if progress.is_stopping.get() || progress.is_handing_over.get() {
             // `--stop-timeout` kills the command by itself.
@@ -296,6 +310,17 @@ impl Elect {
         progress.is_unhealthy.set(true);
         Lost { reason: UNHEALTHY.to_owned(), grace: UNHEALTHY_GRACE }
     }
+}
+
+/// Returns whether the handover has ended and no candidate is left.
+async fn has_no_successor(term: &Term) -> bool {
+    if term.peek_handover().now_or_never().is_some() {
+        return false;
+    }
+
+    let election = term.session().client().election(term.name());
+    let state = tokio::time::timeout(NOTE_TIMEOUT, election.leader()).await;
+    matches!(state, Ok(Ok(state)) if state.candidates.is_empty())
 }
 
 /// Has the term end with a note for the history. During an outage, only that of a failure is kept.

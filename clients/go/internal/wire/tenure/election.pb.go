@@ -990,7 +990,7 @@ type ElectionTerm struct {
 	BriefSinceUnixMs int64 `protobuf:"varint,14,opt,name=brief_since_unix_ms,json=briefSinceUnixMs,proto3" json:"brief_since_unix_ms,omitempty"`
 	// With a quorum: the greatest 16 final ranks that had been reported when the term started.
 	FinalRanks []*FinalRank `protobuf:"bytes,15,rep,name=final_ranks,json=finalRanks,proto3" json:"final_ranks,omitempty"`
-	// The leader has told its work to stop for a handover that has failed.
+	// The leader has told its work to stop, and is overdue to resign.
 	Stopping      bool `protobuf:"varint,16,opt,name=stopping,proto3" json:"stopping,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1716,8 +1716,8 @@ type UpdateCandidateRequest struct {
 	// term; 0 is the vacancy before the first. A `rank` without this, or `ineligible`, withdraws the
 	// report.
 	EndedEpoch *int64 `protobuf:"varint,11,opt,name=ended_epoch,json=endedEpoch,proto3,oneof" json:"ended_epoch,omitempty"`
-	// Set by a leader that has told its work to stop for a handover which has ended since: the token of
-	// its term. Only `name` goes with it, so that servers before 0.7.0 refuse the request.
+	// Set by a leader that has told its work to stop and is overdue to resign, as after a failed handover:
+	// the token of its term. Only `name` goes with it, so that servers before 0.7.0 refuse the request.
 	StoppingToken int64 `protobuf:"varint,12,opt,name=stopping_token,json=stoppingToken,proto3" json:"stopping_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
