@@ -26,7 +26,7 @@ struct Options {
     /// Members per cluster [default: 1, 3 or 5, depending on the seed].
     #[arg(long)]
     members: Option<usize>,
-    /// Duration of fault injection, in simulated seconds [default: 20 for a quarter of the seeds, and
+    /// Duration of fault injection, in simulated seconds [default: 20 for an eighth of the seeds, and
     /// 4 without lasting faults for the others].
     #[arg(long)]
     trouble: Option<u64>,
@@ -98,7 +98,7 @@ fn plan(options: &Options, seed: u64) -> Plan {
     let members = options.members.unwrap_or([3, 1, 3, 5][(seed % 4) as usize]);
 
     // Most bugs need only a few faults, and short seeds try more of the first ones in the same time.
-    let is_short = options.trouble.is_none() && !(seed / 4).is_multiple_of(4);
+    let is_short = options.trouble.is_none() && !(seed / 4).is_multiple_of(8);
     let trouble_s = options.trouble.unwrap_or(if is_short { 4 } else { 20 });
 
     let print_event: fn(u64, &str) = |ms, event| print_line(&format!("{ms:>7} ms  {event}"));
