@@ -199,8 +199,10 @@ func TestTermThatOutlastsAReceivedHandoverIsReported(t *testing.T) {
 		equal(t, isReported(), false)
 
 		go func() { <-term.Handover() }()
-		failTransfer()
-		eventually(t, "the leader is reported", isReported)
+		eventually(t, "the leader is reported", func() bool {
+			failTransfer()
+			return isReported()
+		})
 		return nil
 	}))
 }

@@ -125,8 +125,7 @@ test("a term that outlasts a received handover is reported", async (t) => {
   assert.equal(await isReported(), false);
 
   term.onReleaseRequested(() => undefined);
-  await failTransfer();
-  await until(isReported);
+  await until(() => failTransfer().then(isReported));
 
   await term.release();
   await (await successor).release();

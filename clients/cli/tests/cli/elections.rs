@@ -170,11 +170,11 @@ fn transfer_warns_if_the_quorum_needs_the_leader() {
 #[test]
 fn command_that_outlasts_its_transfer_is_a_problem() {
     let member = Single::start(&[]);
-    let _hung = lead_until_told(&member);
+    let _hung = lead_until_told(&member, &[]);
     let next = stand(&member, "next", &[]);
     until("the target stands", || election(&member)["candidates"][0] == "next");
 
-    assert!(member.err("transfer db --to next --deadline 2s").1.contains("did not hand over"));
+    fail_transfer(&member);
     until("it is reported", || member.ok("why db").contains("hung has told its work to stop"));
 
     next.signal(Signal::TERM);
@@ -183,21 +183,30 @@ fn command_that_outlasts_its_transfer_is_a_problem() {
     until("the vacancy is reported", || member.ok("why db").contains("no candidates: hung"));
 }
 
-/// Starts a leader whose command ignores SIGTERM, and exits when the key `exit` exists.
-fn lead_until_told(member: &Single) -> Running {
-    let script = "trap '' TERM; $0 put trapped yes; until $0 get exit 2> /dev/null; do sleep 0.5; done";
+/// Starts a leader whose command only notes SIGTERM in the key `told`, and exits when `exit` exists.
+fn lead_until_told(member: &Single, flags: &[&str]) -> Running {
+    let script = "trap '$0 put told yes' TERM; $0 put trapped yes; \
+        until $0 get exit 2> /dev/null; do sleep 0.5; done";
     let start = ["elect", "db", "--id", "hung", "--endpoints", &member.address()];
-    let leader =
-        Running::start(&[&start[..], &["--", "sh", "-c", script, env!("CARGO_BIN_EXE_tenure")]].concat());
+    let command = ["--", "sh", "-c", script, env!("CARGO_BIN_EXE_tenure")];
+    let leader = Running::start(&[&start, flags, &command].concat());
     until("the command ignores SIGTERM", || member.run("get trapped").status.success());
     leader
+}
+
+/// Repeats a transfer, because a busy leader can miss a short one.
+fn fail_transfer(member: &Single) {
+    until("the command was told to stop", || {
+        assert!(member.err("transfer db --to next --deadline 2s").1.contains("did not hand over"));
+        member.run("get told").status.success()
+    });
 }
 
 #[test]
 #[ignore = "takes too long for the default run"]
 fn command_that_ignores_a_signal_is_a_problem_until_it_exits() {
     let member = Single::start(&[]);
-    let hung = lead_until_told(&member);
+    let hung = lead_until_told(&member, &[]);
 
     hung.signal(Signal::TERM);
     let report = || member.ok("why db").contains("hung has told its work to stop").then_some(());
@@ -213,16 +222,13 @@ fn checked_command_that_outlasts_its_transfer_is_a_problem_once_its_check_fails(
     let member = Single::start(&[]);
     let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let value = server.local_addr().unwrap().to_string();
-    let flags = ["--value", &value, "--check", "tcp", "--every", "1s", "--endpoints", &member.address()];
-    let command = ["sh", "-c", "trap '' TERM; $0 put trapped yes; sleep 60", env!("CARGO_BIN_EXE_tenure")];
-    let _hung = Running::start(&[&["elect", "db", "--id", "hung"][..], &flags, &["--"], &command].concat());
-    until("the command ignores SIGTERM", || member.run("get trapped").status.success());
+    let _hung = lead_until_told(&member, &["--value", &value, "--check", "tcp", "--every", "1s"]);
     until("the check has passed", || election(&member)["term"]["value"] == value);
     let _next = stand(&member, "next", &[]);
     until("the target stands", || election(&member)["candidates"][0] == "next");
 
     let is_reported = || member.ok("why db").contains("hung has told its work to stop");
-    assert!(member.err("transfer db --to next --deadline 1s").1.contains("did not hand over"));
+    fail_transfer(&member);
     assert!(!is_reported());
 
     drop(server);

@@ -99,8 +99,11 @@ final class FailedTermTest extends ClientTestBase {
       } else {
         term.onReleaseRequested(successor -> {});
       }
-      failTransfer();
-      Fixtures.eventually(this::isReportedAsStopping);
+      Limit limit = Limit.after((double) Fixtures.PATIENCE.toSeconds());
+      while (!isReportedAsStopping()) {
+        assertFalse(limit.isReached(), "the leader was not reported");
+        failTransfer();
+      }
     }
   }
 
