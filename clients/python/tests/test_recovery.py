@@ -80,11 +80,11 @@ def test_drain_survives_registering_again(db, name, script, caplog):
         script.responses["/v1/registry/beat"] = [REMOVED, REMOVED]
         me.health("passing")
 
-        eventually(lambda: len(script.requests["/v1/registry/set-instance"]) >= 3)
+        eventually(lambda: caplog.text.count("no room") == 2)
         assert script.requests["/v1/registry/register"][-1]["health"] == "HEALTH_STARTING"
-        assert caplog.text.count("no room") == 2
         beats = script.requests["/v1/registry/beat"]
         eventually(lambda: beats[-1]["heartbeats"][0]["health"] == "HEALTH_PASSING")
+        assert not db.resolve(name).all
 
 
 def test_late_copies_of_a_drain_do_not_undo_the_undrain(db, name, script):
