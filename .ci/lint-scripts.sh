@@ -20,7 +20,7 @@ done < <(git ls-files --cached --others --exclude-standard | grep -vxFf .ci/unli
 shellcheck "${shell[@]}"
 
 for file in "${python[@]}"; do
-  # steps/go-and-python.sh checks these as packages, with their dependencies installed.
+  # steps/python.sh checks these as packages, with their dependencies installed.
   case $file in clients/python/* | clients/conformance/*) continue ;; esac
 
   ruff check --quiet --config clients/python/pyproject.toml "$file"

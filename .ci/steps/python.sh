@@ -1,15 +1,11 @@
 #!/usr/bin/env bash
-# Checks the client libraries for Python and Go: linters, types, and tests against three members
-# with faults (the given server, built tenured by default). Also lints the Go benchmarks.
-# If --all comes first, the tests also run on the newest supported Python.
+# Checks the client library for Python: linters, types, and tests against three members with faults
+# (the given server, built tenured by default).
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
-pythons=("$(.ci/fetch/python.sh 3.9 pytest==8.4.2)")
-if [ "${1:-}" = --all ]; then
-  pythons+=("$(.ci/fetch/python.sh 3.15 pytest==9.2.0)")
-  shift
-fi
+oldest_python="$(.ci/fetch/python.sh 3.9 pytest==8.4.2)"
+newest_python="$(.ci/fetch/python.sh 3.15 pytest==9.2.0)"
 
 server="$(realpath "${1:-${CARGO_TARGET_DIR:-target}/debug/tenured}")"
 tools="${TENURE_PEERS:-$HOME/.cache/tenure-peers}/languages-4"
@@ -28,12 +24,12 @@ fi
   "$tools/bin/mypy" --strict src examples ../conformance
   export PYTHONPATH="$PWD/src"
 
-  # The tests mostly wait, so several runs share the time. Those that need other packages use the
-  # system's Python.
+  # The tests mostly wait, so three runs share the time. Those that need other packages use the
+  # system's Python, and all others both the oldest and the newest supported version.
   integrations="anyio or eventlet or gevent or uvicorn or uvloop or postgres or tooz"
   pytest=(-m pytest --quiet -p no:cacheprovider tests -k)
   runs=()
-  for python in "${pythons[@]}"; do
+  for python in "$oldest_python" "$newest_python"; do
     (../conformance/cluster.py run "$server" "$python" "${pytest[@]}" "not ($integrations)" 2>&1 |
       sed "s/^/$("$python" --version): /") &
     runs+=($!)
@@ -52,15 +48,3 @@ if [ -n "${TENURE_LONG:-}" ]; then
   clients/conformance/cluster.py run "$server" sh -c \
     'TOOZ_TEST_URL="tenure://${TENURE_ENDPOINTS%%,*}" exec "$0" --quiet --pyargs tooz.tests.test_coordination' "$tools/bin/pytest"
 fi
-(
-  cd clients/go
-  test -z "$(gofmt -l .)"
-  go vet ./...
-  TENURE_BIN="$(dirname "$server")" ../conformance/cluster.py run "$server" go test -race -timeout 30m ./...
-  for example in examples/*; do ../conformance/cluster.py run "$server" go run "./$example"; done
-)
-(
-  cd bench/go
-  test -z "$(gofmt -l .)"
-  go vet ./...
-)
