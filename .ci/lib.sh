@@ -7,8 +7,6 @@ binaries="${CARGO_TARGET_DIR:-target}/debug"
 
 # The commit of 0.6.0, against which CI tests upgrades and the interfaces of the libraries.
 latest_release=57c2e6aba8a242606db32de9128877c0122516d3
-# The commit of 0.3.0. Only a release below the current feature level shows that such members are refused.
-release_of_lower_level=c452694a6e3541e2c85f82a58435df913f1d9ddf
 
 published_crates=(tenure-proto tenure-grpc tenure-recipes tenure-tls tenure-client)
 

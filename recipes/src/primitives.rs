@@ -122,12 +122,6 @@ pub trait Primitives: Clone + Send + Sync + 'static {
     fn views(&self) -> Option<&Views> {
         None
     }
-
-    /// Returns whether every process that writes the registry preserves persistent drains and the
-    /// overrides of absent instances. The answer is as recent as the last linearizable read.
-    fn keeps_overrides(&self) -> bool {
-        true
-    }
 }
 
 /// Grants the lease of a timer, whose id is derived from `parts`. Returns the id with the result.

@@ -6,14 +6,16 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use tenured::config::{self, Config, Invocation, Report};
+use tenured::node::StartError;
 use tenured::process::logging::{self, FatalLogger};
 use tenured::process::open_files;
 use tenured::process::supervisor::Supervisor;
 use tenured::runtime::background;
 use tenured::serve;
 
-/// Exit code of a removed member under systemd, on which the unit does not restart it. It is
-/// `EX_CONFIG` of sysexits.h. Without a supervisor the code is 1, as for other failures.
+/// Exit code under systemd of a member that cannot take part in its cluster, on which the unit does
+/// not restart it. It is `EX_CONFIG` of sysexits.h. Without a supervisor the code is 1, as for other
+/// failures.
 const EXIT_REMOVED: u8 = 78;
 
 #[global_allocator]
@@ -78,7 +80,8 @@ fn run(config: Config, warnings: &[String]) -> ExitCode {
             error @ (serve::Error::Removed(_)
             | serve::Error::ForcedOut { .. }
             | serve::Error::Replaced { .. }
-            | serve::Error::Copied { .. }),
+            | serve::Error::Copied { .. }
+            | serve::Error::Node(StartError::OutdatedMember { .. })),
         ) if supervisor.is_present() => {
             fatal_logger.log(&error.to_string());
             ExitCode::from(EXIT_REMOVED)

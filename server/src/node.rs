@@ -66,6 +66,7 @@ use tenure_disk::wal::Wal;
 use tenure_proto::internal::MemberPublish;
 use tenure_proto::internal::command::Operation;
 use tenure_recipes::{Root, election, lock, v2};
+use tenure_state::level::OLDEST;
 use tenure_state::{Effect, LessorLimits, Machine, Position};
 use tokio::task::JoinSet;
 
@@ -91,7 +92,7 @@ use crate::metrics::Meters;
 use crate::peers::Peers;
 use crate::peers::incarnations::Stage;
 use crate::process::readiness::Readiness;
-use crate::raft::{self, ApplyListener, Consensus, LeaderTerm, Reply, SkipReason};
+use crate::raft::{self, ApplyListener, Consensus, LeaderTerm, Reply};
 use crate::runtime::clock::Clock;
 use crate::runtime::ids::LeaseIds;
 use crate::runtime::simulation;
@@ -266,8 +267,8 @@ impl ApplyListener for ApplyListeners {
         self.pending.complete(number, reply);
     }
 
-    fn on_skipped(&self, number: u64, reason: SkipReason) {
-        self.pending.on_skipped(number, reason);
+    fn on_skipped(&self, number: u64) {
+        self.pending.on_skipped(number);
     }
 }
 
@@ -286,7 +287,11 @@ impl Node {
 
         // Load the state. Its listeners must exist before Raft replays the log.
         let machine = load_machine(store.clone(), settings.record_bytes_max).await?;
-        let pending = Arc::new(pending_proposals(&settings, &machine));
+        let pending = Arc::new(PendingProposals::new(
+            member_id.0,
+            settings.first_proposal_number,
+            timeout.as_millis() as u64,
+        ));
         let view = Arc::new(View::new(machine, store));
         let recorder = Recorder::new(view.clone(), clock.clone(), &settings);
         let (sweeper, sweeper_task) = Sweeper::new(view.clone(), recorder.clone(), settings.sweep);
@@ -535,12 +540,6 @@ fn write_limits(settings: &Settings) -> Limits {
     }
 }
 
-fn pending_proposals(settings: &Settings, machine: &Machine) -> PendingProposals {
-    let deduplicated = machine.level() >= tenure_state::level::PROPOSALS_ONCE;
-    let timeout_ms = write_limits(settings).timeout.as_millis() as u64;
-    PendingProposals::new(settings.member.0, settings.first_proposal_number, deduplicated, timeout_ms)
-}
-
 fn membership_settings(settings: &Settings) -> members::ChangeSettings {
     members::ChangeSettings {
         rules: settings.membership,
@@ -573,19 +572,20 @@ async fn publish(writer: Writer, settings: Settings) {
 }
 
 /// Reason why the node could not start, in one line that says what to do.
-#[derive(Debug)]
-pub struct StartError(String);
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    #[error("{0}")]
+    Failed(String),
+    #[error(
+        "member {member} allows only feature level {level}, and cannot share a cluster with this version, which \
+         needs level {OLDEST} (release 0.6.0 or later, without a lower --max-feature-level); stop all members and \
+         start them with this version, or start the former version here and upgrade one release at a time"
+    )]
+    OutdatedMember { member: String, level: u32 },
+}
 
 impl StartError {
     fn new(error: impl std::fmt::Display) -> StartError {
-        StartError(error.to_string())
+        StartError::Failed(error.to_string())
     }
 }
-
-impl std::fmt::Display for StartError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for StartError {}

@@ -69,7 +69,7 @@ use tenure_state::Position;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::unconstrained;
 
-pub use apply::{ApplyListener, SkipReason};
+pub use apply::ApplyListener;
 pub use contacts::Link;
 pub use disks::Disk;
 pub use health::{Health, Problem};

@@ -1,6 +1,7 @@
 //! Tests clusters of real processes: replication, forwarding, founding, membership changes, lost
 //! data, leader priorities, upgrades and rollbacks.
 
+mod cold_upgrade;
 mod corruption_check;
 mod forwarding;
 mod founding;

@@ -425,6 +425,7 @@ fn invalid_settings_exit_with_code_1() {
         ("--max-request-bytes 0", "--max-request-bytes[0] must be from 1 to 1073741824"),
         ("--logger capnslog", "--logger=capnslog is removed in v3.5; omit --logger"),
         ("--logger foo", "unknown logger option \"foo\"; omit --logger"),
+        ("--max-feature-level 7", "--max-feature-level must be at least 8, got 7"),
         (
             "--log-level trace",
             "unrecognized level: \"trace\"; --log-level must be debug, info, warn, error, panic or fatal",

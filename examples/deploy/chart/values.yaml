@@ -25,7 +25,7 @@ tolerations: []
 # 0 keeps all of it, for clients that compact by themselves.
 history: 24h
 # Compacts the oldest history early if it would fill the quota (2 GiB by default), so that writes
-# continue. Images of version 0.3.0 or earlier need `false`.
+# continue.
 compactWhenFull: true
 
 image: registry.example.org/tenure
@@ -52,7 +52,7 @@ resources:
   limits:
     memory: 2Gi
 
-# Further flags of tenured, such as --quota-backend-bytes=8GiB or --max-feature-level=4. They
+# Further flags of tenured, such as --quota-backend-bytes=8GiB or --max-feature-level=9. They
 # override those of the chart, and can refer to `env` as $(NAME).
 flags: []
 # Further environment variables of tenured, in the format of a container's `env`.

@@ -8,9 +8,8 @@ use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::set_instance_request::Change;
 use tenure_proto::tenure::v1::set_instance_response::Outcome;
 use tenure_proto::tenure::v1::{
-    Drain, EndProtectionRequest, EndProtectionResponse, Instance, InstanceRecord, ServicePolicy,
-    SetInstanceRequest, SetInstanceResponse, SetServicePolicyRequest, SetServicePolicyResponse,
-    set_service_policy_response,
+    EndProtectionRequest, EndProtectionResponse, Instance, InstanceRecord, ServicePolicy, SetInstanceRequest,
+    SetInstanceResponse, SetServicePolicyRequest, SetServicePolicyResponse, set_service_policy_response,
 };
 
 use super::instance::{self, StoredInstance};
@@ -176,14 +175,7 @@ impl<P: Primitives> Registry<P> {
     /// deadline.
     fn apply_change(&self, record: &mut InstanceRecord, change: &Change) {
         match change {
-            Change::Drain(requested) => {
-                let persistent = requested.persistent && self.primitives.keeps_overrides();
-                drain::begin(
-                    &mut record.drain,
-                    &Drain { persistent, ..requested.clone() },
-                    self.now_unix_ms(),
-                );
-            }
+            Change::Drain(requested) => drain::begin(&mut record.drain, requested, self.now_unix_ms()),
             Change::Undrain(_) => record.drain = None,
             Change::Maintenance(enabled) => record.maintenance = *enabled,
             // A weight above the maximum removes the override.

@@ -65,9 +65,6 @@ impl<P: Primitives> Registry<P> {
         record: &InstanceRecord,
     ) -> Result<(Transition, Option<i64>), Failure> {
         let Some(registration) = &record.registration else { return Ok((transition, None)) };
-        if !self.primitives.keeps_overrides() {
-            return Ok((transition, None));
-        }
 
         let key = self.keys.instance_key(InstanceKey::Overrides, &registration.service, &registration.id);
         let overrides = from_record(record);

@@ -70,21 +70,19 @@ pub struct ProposalTrailer {
 }
 
 /// Tags of an id's fields in an encoded `LogPayload`, each followed by eight bytes: run, floor,
-/// member, number. Without a run the first two are left out, as in earlier versions.
+/// member, number.
 const ID_TAGS: [u8; 4] = [0x31, 0x39, 0x21, 0x29];
 
 impl ProposalTrailer {
     /// Maximum number of bytes that an id adds to a proposal.
     pub const ID_BYTES: usize = 36;
     /// Number of bytes of a trailer.
-    pub const BYTES: usize = 18;
+    const BYTES: usize = 18;
 
     /// Appends the fields of `id` to an encoded proposal, which must not have an id yet.
     pub fn append_id(id: ProposalId, proposal: &mut Vec<u8>) {
         let values = [id.run, id.floor, id.member, id.number];
-        // If `id.run` is 0, omit `run` and `floor`, to match the encoding of earlier releases.
-        let skipped = if id.run == 0 { 2 } else { 0 };
-        for (tag, value) in ID_TAGS.into_iter().zip(values).skip(skipped) {
+        for (tag, value) in ID_TAGS.into_iter().zip(values) {
             proposal.put_u8(tag);
             proposal.put_u64_le(value);
         }
@@ -208,13 +206,11 @@ mod tests {
     }
 
     #[test]
-    fn id_without_run_keeps_the_old_encoding() {
+    fn id_without_run_in_an_old_log_decodes() {
         let id = ProposalId { member: 3, run: 0, number: 4, floor: 0 };
         let mut bytes = encoded(0);
-        let command_len = bytes.len();
+        bytes.extend([0x21, 3, 0, 0, 0, 0, 0, 0, 0, 0x29, 4, 0, 0, 0, 0, 0, 0, 0]);
 
-        ProposalTrailer::append_id(id, &mut bytes);
-        assert_eq!(bytes[command_len..], [0x21, 3, 0, 0, 0, 0, 0, 0, 0, 0x29, 4, 0, 0, 0, 0, 0, 0, 0]);
         assert_eq!(Proposal(bytes.into()).command(1).expect("the proposal decodes").1, Some(id));
     }
 

@@ -142,10 +142,6 @@ pub fn from_refusal(refusal: &Refusal) -> Status {
         Refusal::MemberNotFound => (Code::NotFound, "etcdserver: member not found"),
         Refusal::GuardFailed => return reason::stale_guard(),
         Refusal::Auth(refusal) => return denied(*refusal),
-        Refusal::AuthUnsupported => (
-            Code::FailedPrecondition,
-            "tenure: a member runs a version without users and roles; upgrade all members first",
-        ),
         Refusal::UnknownCommand => (
             Code::FailedPrecondition,
             "tenure: not all members are known to support this request; start and upgrade all of them, and remove \

@@ -7,7 +7,6 @@ use tenure_grpc::internal::health_checks_client::HealthChecksClient;
 use tenure_proto::tenure::v1::{InspectChecksRequest, LatestCheck};
 use tenure_recipes::{Cause, Failure};
 use tokio::sync::watch;
-use tonic::Code;
 
 use super::schedule::Schedule;
 use crate::peers::{Lane, Peers};
@@ -49,8 +48,6 @@ impl CheckResults {
         let mut client = HealthChecksClient::new(channel).max_decoding_message_size(usize::MAX);
         match client.latest(self.peers.request_to(leader, request)).await {
             Ok(response) => Ok(response.into_inner().checks),
-            // A leader on an earlier version does not keep results.
-            Err(status) if status.code() == Code::Unimplemented => Ok(Vec::new()),
             Err(_) => Err(Failure::Unavailable(Cause::LeaderChanged.into())),
         }
     }

@@ -11,8 +11,7 @@ use tracing::level_filters::LevelFilter;
 
 use super::bootstrap::InitialFlags;
 use super::flags::{
-    ClusteringFlags, Flags, HistoryFlags, LimitFlags, MemberFlags, ObservabilityFlags, SecurityFlags,
-    TlsFlags, UnsafeFlags,
+    ClusteringFlags, Flags, HistoryFlags, LimitFlags, MemberFlags, ObservabilityFlags, TlsFlags, UnsafeFlags,
 };
 use super::urls::{ListenUrl, UrlList};
 use super::{
@@ -44,7 +43,7 @@ pub(super) fn build_config(flags: Flags, warnings: &mut Vec<String>) -> Result<C
     let request_limits = errors.record(parse_limit_flags(&limits, warnings));
     let raft = errors.record(parse_raft_flags(&member, &clustering, limits.max_request_bytes));
     let compaction = errors.record(parse_compaction_flags(&history));
-    let membership = collect_membership_flags(&clustering, &flags.security, &mut errors);
+    let membership = collect_membership_flags(&clustering, &mut errors);
     let auth = errors.record(super::auth::parse_auth_flags(&flags.security, warnings));
     errors.record(check_logger(&observability));
     let log = errors.record(parse_log_flags(&observability));
@@ -132,18 +131,14 @@ impl ErrorCollector {
 }
 
 /// Returns the settings for this member's role in its cluster.
-fn collect_membership_flags(
-    clustering: &ClusteringFlags,
-    security: &SecurityFlags,
-    errors: &mut ErrorCollector,
-) -> Membership {
+fn collect_membership_flags(clustering: &ClusteringFlags, errors: &mut ErrorCollector) -> Membership {
     let feature_level_max = clustering.max_feature_level.unwrap_or(level::LATEST);
     errors.require(
-        security.initial_auth.is_none() || feature_level_max >= level::AUTH,
+        feature_level_max >= level::OLDEST,
         &format!(
-            "--initial-auth needs feature level {}, but --max-feature-level is {feature_level_max}; raise the \
-             limit or remove it",
-            level::AUTH
+            "--max-feature-level must be at least {}, got {feature_level_max}; remove it from all members and let \
+             the former version raise the level before you upgrade",
+            level::OLDEST
         ),
     );
 

@@ -111,16 +111,11 @@ impl<'a> Admission<'a> {
         self.applied = response.applied;
         self.members.extend(response.members.iter().map(|member| (member.id, member.peer_urls.clone())));
         self.members.retain(|member, _| !response.removed.contains(member));
-        self.voters = if is_earlier_version(response) {
-            response.members.iter().filter(|member| !member.is_learner).map(|member| member.id).collect()
-        } else {
-            response.voters.clone()
-        };
+        self.voters = response.voters.clone();
     }
 
     /// Asks the members in `responded` to store this member's incarnation, and returns the
-    /// responses that confirm it. Versions without incarnations count as confirming, because they
-    /// recognize a member by its published name instead.
+    /// responses that confirm it.
     ///
     /// Also merges the incarnations that the peers know into the local table. Fails if a peer knows
     /// another incarnation of this member.
@@ -133,7 +128,7 @@ impl<'a> Admission<'a> {
         for (id, response) in responses {
             let is_stored = response.incarnations.contains_key(&self.identity.member.0);
             let is_merged = incarnations.merge(MemberId(id), &response.incarnations).is_ok();
-            if is_earlier_version(&response) || (is_stored && is_merged) {
+            if is_stored && is_merged {
                 confirmations.insert(id, response);
             }
         }
@@ -171,7 +166,7 @@ impl<'a> Admission<'a> {
             check_first_start(self.identity, incarnation, &response)?;
 
             // A different member may be listening at the address; its response does not count.
-            if response.cluster == cluster.0 && (response.member == id || is_earlier_version(&response)) {
+            if response.cluster == cluster.0 && response.member == id {
                 responses.insert(id, response);
             }
         }
@@ -196,9 +191,4 @@ pub fn registration_request(peers: &Peers) -> DescribeRequest {
         incarnations,
         inviter: Vec::new(),
     }
-}
-
-/// Returns true if the peer's version predates incarnations. Such a peer sends no member id.
-fn is_earlier_version(response: &ClusterDescription) -> bool {
-    response.member == 0
 }

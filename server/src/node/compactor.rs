@@ -7,10 +7,9 @@ mod ages;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tenure_proto::etcdserverpb::CompactionRequest;
+use tenure_proto::internal::AutoCompact;
 use tenure_proto::internal::command::Operation;
-use tenure_proto::internal::{AutoCompact, CompactInternal};
-use tenure_state::level::{INTERNAL_HISTORY, RETENTION};
+use tenure_state::level::OLDEST;
 use tenure_state::{Refusal, Revision};
 use tokio::time::sleep;
 
@@ -106,7 +105,7 @@ impl Compactor {
             }
 
             if !is_recorded
-                && self.leads_at(RETENTION)
+                && self.is_leader()
                 && let Some(record) = ages.record(clock)
             {
                 is_recorded =
@@ -147,7 +146,7 @@ impl Compactor {
 
             // Calls in progress may still read what was written since the previous check.
             let revision = floor.min(std::mem::replace(&mut last_checked, current));
-            if bytes <= self.internal_bytes_max || !self.leads_at(INTERNAL_HISTORY) {
+            if bytes <= self.internal_bytes_max || !self.is_leader() {
                 continue;
             }
 
@@ -161,13 +160,9 @@ impl Compactor {
         }
     }
 
-    /// Returns whether this member leads a cluster of at least this feature level.
-    fn leads_at(&self, level: u32) -> bool {
-        self.is_leader() && self.view.machine().level() >= level
-    }
-
+    /// Returns whether this member leads a cluster that accepts its commands.
     fn is_leader(&self) -> bool {
-        self.consensus.leadership().borrow().is_leader
+        self.consensus.leadership().borrow().is_leader && self.view.machine().level() >= OLDEST
     }
 
     /// Compacts at `revision` if this member leads. Returns false if the compaction remains due.
@@ -187,8 +182,8 @@ impl Compactor {
         true
     }
 
-    /// Compacts at `revision`, keeping the latest v2 events if the feature level allows it. Returns
-    /// false if the history is already compacted that far.
+    /// Compacts at `revision`, keeping the latest v2 events. Returns false if the history is
+    /// already compacted that far.
     pub async fn compact(&self, scope: Scope, revision: Revision) -> Result<bool, Error> {
         let Some(operation) = self.operation(scope, revision) else { return Ok(false) };
 
@@ -208,13 +203,7 @@ impl Compactor {
             return None;
         }
 
-        Some(if machine.level() >= RETENTION {
-            let v2_revision = machine.index().history_sizes().v2.floor_keeping(self.internal_bytes_max).0;
-            Operation::AutoCompact(AutoCompact { revision, internal_only, v2_revision })
-        } else if internal_only {
-            Operation::CompactInternal(CompactInternal { revision })
-        } else {
-            Operation::Compact(CompactionRequest { revision, physical: false })
-        })
+        let v2_revision = machine.index().history_sizes().v2.floor_keeping(self.internal_bytes_max).0;
+        Some(Operation::AutoCompact(AutoCompact { revision, internal_only, v2_revision }))
     }
 }

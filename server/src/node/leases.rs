@@ -15,7 +15,7 @@ use bytes::Bytes;
 use tenure_grpc::internal::witness_server::WitnessServer;
 use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{Author, Command, LeaseGrant, LeaseRevoke};
-use tenure_state::{LeaseId, Millis, RecordStatus, Refusal, Revision, TTL_MAX_S, level};
+use tenure_state::{LeaseId, Millis, RecordStatus, Refusal, Revision, TTL_MAX_S};
 use tokio::sync::watch;
 
 pub use expiry::{SharedLessor, run_expiry};
@@ -123,16 +123,14 @@ impl Leases {
         self.propose_grant(author, LeaseGrant { id, ttl: ttl_s, ends_with_keys: false }).await
     }
 
-    /// Like [`Leases::grant`], for a lease that ends with its last key. Below the feature level for
-    /// that, the lease stays until it expires.
+    /// Like [`Leases::grant`], for a lease that ends with its last key.
     pub async fn grant_for_keys(
         &self,
         author: Option<Author>,
         id: i64,
         ttl_s: i64,
     ) -> Result<(LeaseId, i64, Revision), Error> {
-        let ends_with_keys = self.view.machine().level() >= level::LEASES_END_WITH_KEYS;
-        self.propose_grant(author, LeaseGrant { id, ttl: ttl_s, ends_with_keys }).await
+        self.propose_grant(author, LeaseGrant { id, ttl: ttl_s, ends_with_keys: true }).await
     }
 
     async fn propose_grant(

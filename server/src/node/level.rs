@@ -14,7 +14,7 @@ use tenure_grpc::internal::feature_level_client::FeatureLevelClient;
 use tenure_grpc::internal::feature_level_server::{FeatureLevel, FeatureLevelServer};
 use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{KnownLevelRequest, KnownLevelResponse, LevelRaise};
-use tenure_state::level::{AUTH, LATEST};
+use tenure_state::level::{LATEST, OLDEST};
 use tenure_state::{Member, Refusal};
 use tonic::{Code, Request, Response, Status};
 
@@ -95,6 +95,20 @@ impl Levels {
         fetch_support(&self.peers, member).await
     }
 
+    /// Polls the members until one allows only a level below [`OLDEST`], and returns it with that level.
+    pub(super) async fn find_outdated_member(&self) -> (Member, u32) {
+        loop {
+            let members: Vec<Member> = self.view.machine().members().iter().cloned().collect();
+            let levels = join_all(members.iter().map(|member| self.fetch(member.id))).await;
+            for (member, support) in members.into_iter().zip(levels) {
+                if let Some(Support { allowed: allowed @ ..OLDEST, .. }) = support {
+                    return (member, allowed);
+                }
+            }
+            tokio::time::sleep(BACKOFF_MIN).await;
+        }
+    }
+
     /// Returns this member's levels. A limit below the cluster's level only prevents further raises.
     fn local_support(&self) -> Support {
         Support { allowed: self.limit.max(self.current()), supported: LATEST }
@@ -111,7 +125,7 @@ impl Gate {
     /// Fails if the cluster is below the `required` level. The level never falls, so a success
     /// still holds when the command is applied.
     pub async fn check(&self, required: u32) -> Result<(), Error> {
-        let is_reached = || required == 0 || self.view.machine().level() >= required;
+        let is_reached = || self.view.machine().level() >= required;
         if is_reached() {
             return Ok(());
         }
@@ -119,14 +133,7 @@ impl Gate {
         // Catch up and check again, in case this member has not applied the raise yet. Boxed, to
         // keep the future of every write small.
         Box::pin(self.read_index.confirm()).await?;
-        if is_reached() {
-            return Ok(());
-        }
-
-        match required {
-            AUTH => Err(Refusal::AuthUnsupported.into()),
-            _ => Err(Refusal::UnknownCommand.into()),
-        }
+        if is_reached() { Ok(()) } else { Err(Refusal::UnknownCommand.into()) }
     }
 }
 
@@ -241,20 +248,21 @@ impl Raiser {
     }
 }
 
-/// Returns the highest level that the cluster may use, or `None` if responses are missing.
+/// Returns the highest level that the cluster may use, or `None` if no quorum has responded or a
+/// member allows only a level below [`OLDEST`].
 ///
-/// A member that has never started need not respond, as long as a quorum does. If it later starts
-/// with an earlier version, it stops at the entry that raised the level.
+/// A member that has never started need not respond. Neither does any other for [`OLDEST`], because
+/// a cluster below it could not even remove a dead member. If such a member later starts with an
+/// earlier version, it stops at the entry that raised the level.
 fn common_level(reported: &[Reported], voters: &[u64]) -> Option<u32> {
-    if reported.iter().any(|(member, support)| support.is_none() && !member.name.is_empty()) {
-        return None;
-    }
-
     let responding =
         reported.iter().filter(|(member, support)| support.is_some() && voters.contains(&member.id));
     let has_quorum = 2 * responding.count() > voters.len();
     let lowest = reported.iter().filter_map(|(_, support)| Some(support.as_ref()?.allowed)).min();
-    lowest.filter(|_| has_quorum)
+    let lowest = lowest.filter(|lowest| has_quorum && *lowest >= OLDEST)?;
+
+    let is_any_silent = reported.iter().any(|(member, support)| support.is_none() && !member.name.is_empty());
+    Some(if is_any_silent { OLDEST } else { lowest })
 }
 
 /// Fetches the levels of another member. Returns `None` if it does not respond.
@@ -297,19 +305,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn common_level_needs_all_started_members_and_a_quorum() {
+    fn common_level_needs_a_quorum_and_above_the_oldest_all_started_members() {
         // Each member is a name, empty if it never started, and the level that it reported.
         let level = |second: (&str, Option<u32>), third| {
             let member = |(id, (name, level)): (u64, (&str, _))| {
                 let support = Option::map(level, |allowed| Support { allowed, supported: LATEST });
                 (Member { id, name: name.to_owned(), ..Member::default() }, support)
             };
-            common_level(&[(1, ("a", Some(5))), (2, second), (3, third)].map(member), &[1, 2, 3])
+            common_level(&[(1, ("a", Some(LATEST))), (2, second), (3, third)].map(member), &[1, 2, 3])
         };
 
-        assert_eq!(level(("b", Some(5)), ("", None)), Some(5));
-        assert_eq!(level(("b", Some(5)), ("", Some(4))), Some(4));
-        assert_eq!(level(("b", Some(5)), ("c", None)), None);
+        assert_eq!(level(("b", Some(LATEST)), ("", None)), Some(LATEST));
+        assert_eq!(level(("b", Some(LATEST)), ("", Some(OLDEST))), Some(OLDEST));
+        assert_eq!(level(("b", Some(LATEST)), ("c", None)), Some(OLDEST));
+        assert_eq!(level(("b", Some(LATEST)), ("c", Some(OLDEST - 1))), None);
         assert_eq!(level(("", None), ("", None)), None);
     }
 }

@@ -15,7 +15,7 @@ use tenure_recipes::{Cause, Change, Changes, Failure, Outage, Primitives, TimeLe
 use tenure_state::internal::Floors;
 use tenure_state::{
     Delivery, Event, Interval, LeaseId, LeaseOwner, Piece, RecordId, Refusal, Response, Revision, WatchSpec,
-    check, level, prefix_end, txn,
+    check, prefix_end, txn,
 };
 use tokio::sync::watch;
 
@@ -80,7 +80,7 @@ impl Primitives for LocalStore {
     type Changes = LocalWatch;
 
     fn term_unix_ms(&self) -> i64 {
-        if self.node.view.machine().level() >= level::TERM_TIMES { self.unix_ms() } else { 0 }
+        self.unix_ms()
     }
 
     fn cluster_id(&self) -> u64 {
@@ -227,10 +227,6 @@ impl Primitives for LocalStore {
     fn views(&self) -> Option<&Views> {
         Some(self.node.watches.views())
     }
-
-    fn keeps_overrides(&self) -> bool {
-        self.has_level(level::INSTANCE_OVERRIDES)
-    }
 }
 
 /// Operations that [`Primitives`] does not have.
@@ -254,8 +250,7 @@ impl LocalStore {
     }
 
     /// Checks the claims and returns a store that writes as `author`. Writes name their author even
-    /// while authentication is disabled, because it may be enabled before they are applied. Below
-    /// feature level `AUTH`, returns this store unchanged.
+    /// while authentication is disabled, because it may be enabled before they are applied.
     ///
     /// With `owns_leases`, the leases that the store grants belong to `author`.
     async fn with_caller(
@@ -267,9 +262,6 @@ impl LocalStore {
         let claims = if self.node.authorizer.is_enabled() {
             self.node.authorizer.check_claims(author, &claims).await?;
             claims
-        } else if self.node.view.machine().level() < level::AUTH {
-            // Commands cannot carry claims below this feature level.
-            return Ok(self.clone());
         } else if author.user.is_empty() {
             // Apply refuses an anonymous author whatever it claims, so the entry can stay small.
             Claims::default()

@@ -201,7 +201,7 @@ impl Recorder {
         let is_old = now.abs_diff(events.progress().unix_ms.max(self.0.started_unix_ms)) > CURSOR_AGE_MAX_MS;
         let lags =
             reached > cursor && (is_old || reached - cursor > CURSOR_LAG_MAX || floor(&machine) > cursor);
-        machine.level() >= level::EVENT_HISTORY
+        machine.level() >= level::OLDEST
             && (has_pending
                 || (lags && self.0.is_enabled)
                 || events.progress().paused == self.0.is_enabled

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tenure_data::data_dir::{Identity, Origin};
 use tenure_data::ids::MemberId;
+use tenure_state::level::OLDEST;
 
 use super::{Node, StartError};
 use crate::joining::{self, Admission, Survey};
@@ -51,24 +52,44 @@ impl Node {
     ///   state than before.
     /// - If this member leads, it tracks lease deadlines.
     /// - The log contains this member's name and addresses.
-    /// - The cluster is at the highest feature level that this member allows. This condition is
-    ///   dropped after a short timeout, because another member may run an older version.
+    /// - The cluster is at the highest feature level that this member allows. After a short timeout
+    ///   [`OLDEST`] suffices, because another member may run an older version.
+    ///
+    /// Fails if a member keeps the cluster below [`OLDEST`].
     pub async fn ready(&self, member: MemberId) -> Result<(), StartError> {
-        let leadership = self.consensus.leadership();
-        let mut waited_ms = 0;
         while self.read_index.confirm().await.is_err() {
             if let Some(failure) = self.consensus.failure() {
                 return Err(StartError::new(failure));
             }
         }
 
+        let outdated = async {
+            if self.levels.current() >= OLDEST {
+                std::future::pending::<()>().await;
+            }
+            self.levels.find_outdated_member().await
+        };
+        tokio::select! {
+            biased;
+            result = self.wait_until_serviceable(member) => result,
+            (peer, level) = outdated => {
+                let member = if peer.name.is_empty() { MemberId(peer.id).to_string() } else { peer.name };
+                Err(StartError::OutdatedMember { member, level })
+            }
+        }
+    }
+
+    /// Waits for the conditions of [`Node::ready`] that remain once this member has caught up.
+    async fn wait_until_serviceable(&self, member: MemberId) -> Result<(), StartError> {
+        let leadership = self.consensus.leadership();
+        let mut waited_ms = 0;
         loop {
             let state = *leadership.borrow();
             let is_published =
                 self.view.machine().members().get(member.0).is_some_and(|local| !local.name.is_empty());
             let leases_ready = !state.is_leader || self.leases.wait_until_promoted().await.is_ok();
-            let level_ready =
-                self.levels.current() >= self.levels.limit() || waited_ms >= self.level_timeout().as_millis();
+            let has_waited = waited_ms >= self.level_timeout().as_millis();
+            let level_ready = self.levels.current() >= if has_waited { OLDEST } else { self.levels.limit() };
             if state.leader.is_some() && is_published && leases_ready && level_ready {
                 self.levels.log_limit();
                 return Ok(());

@@ -1,5 +1,5 @@
-//! The node's support for tracked acquisitions: their feature level, the keys of a session for its
-//! report, and the timers of revocations whose member failed before it started them.
+//! The node's support for tracked acquisitions: the keys of a session for its report, and the
+//! timers of revocations whose member failed before it started them.
 
 use std::collections::BTreeSet;
 use std::ops::Bound::{Included, Unbounded};
@@ -11,7 +11,7 @@ use tenure_proto::mvccpb::KeyValue;
 use tenure_recipes::acquisitions::LeaseKeys;
 use tenure_recipes::tracking::revocation;
 use tenure_recipes::{Failure, Primitives, Root, session};
-use tenure_state::{Key, Lease, LeaseId, Revision, level};
+use tenure_state::{Key, Lease, LeaseId, Revision};
 
 use super::primitives::LocalStore;
 use super::reconciler::{self, Recipe};
@@ -43,28 +43,6 @@ pub const RECIPE: Recipe = Recipe {
 };
 
 impl LocalStore {
-    /// Returns whether all members support tracked acquisitions, as far as this member knows.
-    pub fn tracks_acquisitions(&self) -> bool {
-        self.node.view.machine().level() >= level::TRACKED_ACQUISITIONS
-    }
-
-    /// Rejects a nonzero acquisition ID if the cluster's feature level does not support such IDs.
-    pub async fn check_acquisition_id(&self, id: i64) -> Result<(), Failure> {
-        if id == 0 || self.tracks_acquisitions() {
-            return Ok(());
-        }
-
-        // This member may not have applied the raise of the level yet.
-        self.authorizer().catch_up().await.map_err(|error| self.read_failure(error))?;
-        if self.tracks_acquisitions() {
-            return Ok(());
-        }
-        Err(Failure::contended(format!(
-            "acquisition ids need feature level {}; retry when all members are upgraded and running",
-            level::TRACKED_ACQUISITIONS
-        )))
-    }
-
     /// Returns a store that is recent enough to report the acquisitions of the renewed `sessions`.
     ///
     /// Normally waits for a linearizable read. If apply lags and `known_revision` is nonzero, waits

@@ -3,7 +3,7 @@
 //!
 //! Every call between members carries all incarnations that the caller knows. The receiver refuses
 //! the call if it knows another incarnation of any member, and otherwise adopts the new ones. A
-//! member that learns of another incarnation of itself stops. Earlier versions send and check none.
+//! member that learns of another incarnation of itself stops.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

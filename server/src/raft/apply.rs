@@ -50,17 +50,7 @@ pub trait ApplyListener: Send + Sync + 'static {
     fn on_reply(&self, number: u64, reply: Reply);
 
     /// Reports that an entry with this member's proposal `number` was skipped.
-    fn on_skipped(&self, number: u64, reason: SkipReason);
-}
-
-/// Reason why a proposal was not applied at its position in the log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SkipReason {
-    /// Already applied at an earlier position, or given up by its member.
-    Repeated,
-    /// It has no run, so repetitions of it cannot be recognised. If its proposer still waits, it
-    /// was not applied anywhere and may be sent again with a run.
-    WithoutRun,
+    fn on_skipped(&self, number: u64);
 }
 
 /// openraft's state machine, which wraps the state of `tenure_state` and the store.

@@ -69,8 +69,7 @@ pub struct Contact {
 pub struct HeartbeatResponse {
     pub age_ms: u64,
     pub round_trip_ms: u64,
-    /// `None` if the member runs an earlier version.
-    pub disks: Option<DiskReport>,
+    pub disks: DiskReport,
 }
 
 impl Contacts {

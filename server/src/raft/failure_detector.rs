@@ -144,7 +144,7 @@ impl FailureDetector {
 }
 
 /// Notifies the voters that this member, the leader under `vote`, has restarted, so that they can
-/// hold an election immediately. Campaigns itself if none of them does, as with older versions.
+/// hold an election immediately. Campaigns itself if none of them does.
 pub async fn announce_restart(raft: Raft, peers: Peers, vote: Vote) -> Result<(), Fatal<TypeConfig>> {
     let stored = raft.with_raft_state(|state| state.membership_state.effective().clone()).await?;
     let voters = other_voters(&peers, stored.membership());

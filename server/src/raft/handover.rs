@@ -8,16 +8,13 @@ use super::disks::Disk;
 
 /// A follower's disk is better if its recent waits are shorter than the leader's by this factor.
 const SPEEDUP_MIN: u64 = 4;
-/// Followers of earlier versions do not report on their disks. They count as better once the leader
-/// has waited for this multiple of the limit.
-const UNREPORTED_STALL_FACTOR: u64 = 2;
 
 /// Another voter that responds to heartbeats.
 #[derive(Clone, Copy, Debug)]
 pub struct Voter {
     pub id: u64,
     pub matched: u64,
-    pub disks: Option<DiskReport>,
+    pub disks: DiskReport,
     /// It cannot connect to the leader.
     pub disconnected: bool,
     pub priority: u32,
@@ -38,14 +35,10 @@ impl Cluster {
     /// a much faster disk and enough members can vote to elect it.
     pub fn successor_for_disk(&self, disk: Disk) -> Option<u64> {
         let wait_ms = disk.wait_ms(&self.disks);
-        let is_better = |voter: &&Voter| match (voter.disks, disk) {
-            // A voter that reports no disk times may be just as slow, so it needs a longer stall.
-            (None, _) => wait_ms >= UNREPORTED_STALL_FACTOR * disk.limit_ms(self.election_ms),
-            (Some(follower), Disk::Log) => follower.log_peak_ms <= wait_ms / SPEEDUP_MIN,
+        let is_better = |Voter { disks, .. }: &&Voter| match disk {
+            Disk::Log => disks.log_peak_ms <= wait_ms / SPEEDUP_MIN,
             // A follower that has not reached the write yet may take just as long for it.
-            (Some(follower), Disk::Store) => {
-                follower.store_peak_ms <= wait_ms / SPEEDUP_MIN && follower.stored >= self.storing
-            }
+            Disk::Store => disks.store_peak_ms <= wait_ms / SPEEDUP_MIN && disks.stored >= self.storing,
         };
 
         // A leader whose log is stalled cannot save its vote for the successor.
@@ -66,7 +59,7 @@ impl Cluster {
 
     /// Counts the other voters that have no log write pending for `wait_ms` or longer.
     pub fn writing_within(&self, wait_ms: u64) -> usize {
-        self.voters.iter().filter(|voter| voter.disks.is_none_or(|disks| disks.log_wait_ms < wait_ms)).count()
+        self.voters.iter().filter(|voter| voter.disks.log_wait_ms < wait_ms).count()
     }
 
     /// Returns the number of other voters whose log is not stalled, so that they can save a vote.
@@ -78,7 +71,7 @@ impl Cluster {
     /// which is sure to win the election, then the highest priority.
     fn best_successor<'a>(&self, voters: impl Iterator<Item = &'a Voter>) -> Option<u64> {
         voters
-            .filter(|voter| voter.disks.is_none_or(|disks| Disk::stalled(&disks, self.election_ms).is_none()))
+            .filter(|voter| Disk::stalled(&voter.disks, self.election_ms).is_none())
             .max_by_key(|voter| (!voter.disconnected, voter.matched, voter.priority))
             .map(|voter| voter.id)
     }
@@ -88,18 +81,10 @@ impl Cluster {
 mod tests {
     use super::*;
 
-    fn cluster(disks: DiskReport, followers: Option<DiskReport>) -> Cluster {
+    fn cluster(disks: DiskReport, followers: DiskReport) -> Cluster {
         let voters =
             [2, 3].map(|id| Voter { id, matched: id, disks: followers, disconnected: false, priority: 0 });
         Cluster { election_ms: 1_000, quorum: 2, storing: 50, disks, voters: voters.into() }
-    }
-
-    #[test]
-    fn followers_of_earlier_versions_take_over_after_a_longer_stall() {
-        for (log_wait_ms, successor) in [(1_000, None), (2_000, Some(3))] {
-            let cluster = cluster(DiskReport { log_wait_ms, ..DiskReport::default() }, None);
-            assert_eq!(cluster.successor_for_disk(Disk::Log), successor);
-        }
     }
 
     #[test]
@@ -107,13 +92,14 @@ mod tests {
         let leader = DiskReport { store_wait_ms: 5_000, ..DiskReport::default() };
         for (stored, store_peak_ms, successor) in [(49, 0, None), (50, 4_000, None), (50, 100, Some(3))] {
             let follower = DiskReport { stored, store_peak_ms, ..DiskReport::default() };
-            assert_eq!(cluster(leader, Some(follower)).successor_for_disk(Disk::Store), successor);
+            assert_eq!(cluster(leader, follower).successor_for_disk(Disk::Store), successor);
         }
     }
 
     #[test]
     fn handover_prefers_higher_priority_among_equally_long_logs() {
-        let mut cluster = cluster(DiskReport { log_wait_ms: 9_000, ..DiskReport::default() }, None);
+        let mut cluster =
+            cluster(DiskReport { log_wait_ms: 9_000, ..DiskReport::default() }, DiskReport::default());
         cluster.voters[0].priority = 1;
         assert_eq!(cluster.successor_for_disk(Disk::Log), Some(3));
 
@@ -123,7 +109,8 @@ mod tests {
 
     #[test]
     fn leader_stays_if_the_others_cannot_elect_a_successor() {
-        let mut cluster = cluster(DiskReport { log_wait_ms: 9_000, ..DiskReport::default() }, None);
+        let mut cluster =
+            cluster(DiskReport { log_wait_ms: 9_000, ..DiskReport::default() }, DiskReport::default());
         cluster.voters.pop();
         cluster.voters[0].disconnected = true;
 

@@ -121,7 +121,7 @@ impl Consensus {
         for (id, matched) in replication.into_iter().filter(|(id, _)| *id != metrics.id) {
             let mut table = self.contacts.lock();
             let contact = table.member(id);
-            let disks = contact.response.and_then(|response| response.disks).unwrap_or_default();
+            let disks = contact.response.map(|response| response.disks).unwrap_or_default();
 
             // A stalled member still responds to heartbeats, but must not count as connected. Its
             // last contact is therefore dated back to the start of the stall.

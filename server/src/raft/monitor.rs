@@ -369,7 +369,7 @@ impl Monitor {
         // A follower connects only after it has saved its vote. One that still waits for a snapshot
         // may not know this member's address, and a handover would restart that snapshot.
         let matched = *metrics.replication.as_ref()?.get(&id)?;
-        let is_saving_vote = response.disks.is_some_and(|disks| disks.log_wait_ms > 0);
+        let is_saving_vote = response.disks.log_wait_ms > 0;
         if contact.links == 0 && !is_saving_vote && matched.is_some() {
             contact.unlinked_ms += self.tick_ms;
         }

@@ -9,7 +9,7 @@ use tenure_disk::store::{Store, StoreOptions};
 use tenure_disk::wal::{Wal, WalOptions};
 use tenure_state::{Effect, Machine, Position};
 
-use super::apply::{ApplyListener, SkipReason, StateMachine};
+use super::apply::{ApplyListener, StateMachine};
 use super::durable::DurabilityRecorder;
 use super::log::Log;
 use super::log_holds::LogHolds;
@@ -31,7 +31,7 @@ impl ApplyListener for NoListener {
 
     fn on_reply(&self, _number: u64, _reply: Reply) {}
 
-    fn on_skipped(&self, _number: u64, _reason: SkipReason) {}
+    fn on_skipped(&self, _number: u64) {}
 }
 
 struct Builder;

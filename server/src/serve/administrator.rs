@@ -116,8 +116,8 @@ fn grant_root_role() -> Change {
     Change::UserGrantRole(AuthUserGrantRoleRequest { user: ROOT.to_owned(), role: ROOT.to_owned() })
 }
 
-/// Proposes an auth change without a user, retrying while the cluster is unavailable or does not
-/// support authentication yet. Ignores `UserExists`, because another member may add the user first.
+/// Proposes an auth change without a user, retrying while the cluster is unavailable. Ignores
+/// `UserExists`, because another member may add the user first.
 async fn propose(node: &Node, change: Change) -> Result<(), Error> {
     let operation = Some(Operation::AuthChange(AuthChange { change: Some(change) }));
     let command = Command { operation, ..Command::default() };
@@ -126,7 +126,7 @@ async fn propose(node: &Node, change: Change) -> Result<(), Error> {
         let written = node.writer.write_internal(command.clone()).await;
         match written {
             Ok(_) | Err(node::Error::Refused(Refusal::Auth(AuthRefusal::UserExists))) => return Ok(()),
-            Err(node::Error::Refused(refusal)) if refusal != Refusal::AuthUnsupported => {
+            Err(node::Error::Refused(refusal)) => {
                 return Err(Error::Recovery(format!("the cluster rejected the change: {refusal:?}")));
             }
             Err(error) if attempt % ATTEMPTS_PER_WARNING == ATTEMPTS_PER_WARNING - 1 => {

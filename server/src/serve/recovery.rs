@@ -14,7 +14,7 @@ use tenure_data::urls::Address;
 use tenure_disk::Files;
 use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{ClusterDescription, Command, RevisionRaise, SeedDescription, Timeline};
-use tenure_state::{level, raise};
+use tenure_state::raise;
 
 use super::Error;
 use super::startup::{Startup, Storage};
@@ -201,13 +201,6 @@ pub(super) async fn complete_earlier(config: &Config, data_dir: &DataDir, node: 
 /// Proposes a raise of the revision until it is applied. With `completes_restore`, only the first
 /// member's proposal has an effect.
 async fn raise_through_log(node: &Node, skip: raise::Skip, completes_restore: bool) {
-    if node.levels.current() < level::REVISION_RAISE {
-        return tracing::warn!(
-            "cannot raise the revision at this feature level, so fencing tokens may repeat; complete the \
-             upgrade, then POST the highest token in use as `above` to /v1/raise-revision"
-        );
-    }
-
     let known = node.view.machine().revision();
     let target = raise::target(known, node.members.median_unix_ms().await, skip);
     if !target.from_clock && !matches!(skip, raise::Skip::By(_)) {

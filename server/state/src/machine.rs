@@ -320,7 +320,7 @@ impl Machine {
     fn change_auth(&mut self, change: &AuthChange) -> Applied {
         let Some(change) = &change.change else { return self.refused(Refusal::UnknownCommand) };
         if self.level < level::AUTH {
-            return self.refused(Refusal::AuthUnsupported);
+            return self.refused(Refusal::UnknownCommand);
         }
 
         match self.auth.change(change) {

@@ -28,8 +28,6 @@ pub enum Refusal {
     /// The command in the log is unknown to this version.
     UnknownCommand,
     Auth(AuthRefusal),
-    /// A member of an earlier version does not know users and roles yet.
-    AuthUnsupported,
 }
 
 impl From<AuthRefusal> for Refusal {

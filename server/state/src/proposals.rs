@@ -45,9 +45,6 @@ pub enum Admission {
     First,
     /// Skip it: it was applied, or its member has given it up.
     Repeated,
-    /// Skip it: without a run it cannot be recognized. If its member still waits for it, no copy
-    /// was applied, and the member can send it again with a run.
-    WithoutRun,
 }
 
 /// The applied proposals of all members. Those of removed members are kept, because a last proposal
@@ -77,11 +74,11 @@ pub struct AdmissionUndo {
 
 impl Proposals {
     /// Checks whether a proposal is a duplicate, and records it as applied if not. Every proposal
-    /// from an earlier run of its member counts as a duplicate. One without a run ID (0) is not
-    /// recorded.
+    /// from an earlier run of its member counts as a duplicate. So does one without a run ID (0),
+    /// which only old logs contain: its member sent it again with a run.
     pub fn deduplicate(&mut self, id: ProposalId) -> Admission {
         if id.run == 0 {
-            return Admission::WithoutRun;
+            return Admission::Repeated;
         }
 
         let applied = self.members.entry(id.member).or_default();
@@ -308,7 +305,7 @@ mod tests {
         let mut proposals = Proposals::default();
         assert_eq!(proposals.deduplicate(id(5, 5, 5)), Admission::First);
         assert_eq!(proposals.deduplicate(ProposalId { member: 0xb, ..id(5, 5, 5) }), Admission::First);
-        assert_eq!(proposals.deduplicate(id(0, 6, 0)), Admission::WithoutRun);
+        assert_eq!(proposals.deduplicate(id(0, 6, 0)), Admission::Repeated);
     }
 
     #[test]

@@ -22,11 +22,7 @@ impl Caller {
         eventually("the latest feature level", TIMEOUT, || {
             get(port, "/metrics").1.contains(&gauge).then_some(())
         });
-        Caller::at_any_level(server)
-    }
-
-    pub fn at_any_level(server: &Server) -> Caller {
-        Caller { port: server.launch.client_port, headers: String::new() }
+        Caller { port, headers: String::new() }
     }
 
     /// Authenticates as a user whose password is its name.

@@ -260,22 +260,20 @@ async fn new_leader_records_what_the_former_had_not_and_sends_it_in_a_snapshot()
 
 #[test]
 fn time_without_recording_is_a_gap() {
-    for flag in ["--event-history=false", "--max-feature-level=6"] {
-        let mut server = Server::start_with(&[flag]);
-        let caller = Caller::at_any_level(&server);
-        use_lock(&caller, "a");
-        eventually("an open gap", TIMEOUT, || {
-            story(&caller, json!({})).contains(&"NOT_RECORDED".to_owned()).then_some(())
-        });
+    let mut server = Server::start_with(&["--event-history=false"]);
+    let caller = Caller::anonymous(&server);
+    use_lock(&caller, "a");
+    eventually("an open gap", TIMEOUT, || {
+        story(&caller, json!({})).contains(&"NOT_RECORDED".to_owned()).then_some(())
+    });
 
-        server.stop();
-        server.launch.extra_flags.clear();
-        server.restart();
-        use_lock(&caller, "b");
-        wait_until_stored(&server, "brief_grants", 1);
-        assert_eq!(story(&caller, json!({})), ["NOT_RECORDED", "b RELEASED"], "{flag}");
-        assert!(caller.call(LIST, &json!({}))["gaps"][0]["end_unix_ms"].is_string());
-    }
+    server.stop();
+    server.launch.extra_flags.clear();
+    server.restart();
+    use_lock(&caller, "b");
+    wait_until_stored(&server, "brief_grants", 1);
+    assert_eq!(story(&caller, json!({})), ["NOT_RECORDED", "b RELEASED"]);
+    assert!(caller.call(LIST, &json!({}))["gaps"][0]["end_unix_ms"].is_string());
 }
 
 #[test]

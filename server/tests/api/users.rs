@@ -184,13 +184,6 @@ async fn lease_without_keys_belongs_to_the_user_who_granted_it() {
     let other = User::login(&server, "nobody").await;
     let mut leases = LeaseClient::new(app.channel.clone());
     leases.lease_grant(app.request(LeaseGrantRequest { id: 7, ttl: 600 })).await.unwrap();
-    // The rule needs the latest feature level, as do acquisition IDs.
-    let mut sessions = SessionsClient::new(app.channel.clone());
-    let deadline = tenure_harness::Deadline::after(TIMEOUT);
-    let beat = tenure_proto::tenure::v1::BeatRequest::default;
-    while !sessions.beat(app.request(beat())).await.unwrap().into_inner().tracks_acquisitions {
-        assert!(deadline.pause(), "the feature level was not raised");
-    }
 
     let renewals = other.request(stream::iter([LeaseKeepAliveRequest { id: 7 }]));
     let renewal = leases.lease_keep_alive(renewals).await.unwrap().into_inner().message().await;

@@ -4,13 +4,14 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use serde_json::json;
 use tenure_grpc::etcdserverpb::kv_client::KvClient;
-use tenure_harness::{Cluster, Launch, Server, earlier_program, eventually, get};
+use tenure_harness::{Cluster, Launch, Server, earlier_level, earlier_program, eventually, get};
 use tenure_proto::etcdserverpb::{PutRequest, RangeRequest};
-use tenure_state::level::LATEST;
+use tenure_state::level::{LATEST, OLDEST};
 use tokio::sync::watch;
 use tonic::transport::{Channel, Endpoint};
 
@@ -88,8 +89,8 @@ fn member_with_lower_max_feature_level_joins_without_lowering_the_level() {
 
 #[test]
 fn force_new_cluster_respects_max_feature_level() {
-    let mut cluster = Cluster::start_with(1, &[&limit_flag(4)]);
-    wait_for_level(&cluster, 4);
+    let mut cluster = Cluster::start_with(1, &[&limit_flag(HELD)]);
+    wait_for_level(&cluster, HELD);
     let member = &mut cluster.members[0];
     write_key(member);
 
@@ -98,7 +99,7 @@ fn force_new_cluster_respects_max_feature_level() {
     member.restart();
 
     assert!(has_key(member));
-    assert_eq!(level_gauges(member), [4, 4, LATEST]);
+    assert_eq!(level_gauges(member), [HELD, HELD, LATEST]);
 }
 
 /// Flags that make the members purge their logs, send snapshots and compare their data.
@@ -201,9 +202,7 @@ async fn upgrade_with_max_feature_level_rolls_back_to_earlier_release_under_load
     cluster.members.iter_mut().for_each(|member| member.launch.program = earlier_program());
     cluster.start_all();
     let level = known_level(&cluster).await;
-    if level > 0 {
-        wait_for_level(&cluster, level);
-    }
+    wait_for_level(&cluster, level);
 
     // Upgrade, then use every RPC and let this version write all kinds of files.
     let load = Load::start(&cluster);
@@ -246,4 +245,42 @@ async fn upgrade_with_max_feature_level_rolls_back_to_earlier_release_under_load
     }
     wait_for_level(&cluster, LATEST);
     assert_same_data(&cluster.members);
+}
+
+#[test]
+#[ignore = "needs an earlier release: TENURE_EARLIER=path/to/tenured"]
+fn holder_of_earlier_release_keeps_its_lock_through_upgrade_and_rollback_at_each_level() {
+    for level in OLDEST..=earlier_level() {
+        let mut cluster = Cluster::prepared(3, &[&limit_flag(level)]);
+        cluster.members.iter_mut().for_each(|member| member.launch.program = earlier_program());
+        cluster.start_all();
+        wait_for_level(&cluster, level);
+
+        // The command ends when its input is closed.
+        let mut holder = Command::new(earlier_program().with_file_name("tenure"))
+            .args(["lock", "job", "--ttl=20s", "--endpoints", &cluster.endpoints().join(","), "--", "cat"])
+            .stdin(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let token = |member: &Server| {
+            let lock = call(member, "/v1/locks/inspect", &json!({"name": "job"}));
+            lock["holders"][0]["token"].as_str().map(str::to_owned)
+        };
+        let first = eventually("the grant", TIMEOUT, || token(&cluster.members[0]));
+
+        for program in [Launch::program_under_test(), earlier_program()] {
+            for member in &mut cluster.members {
+                member.stop();
+                start_version(member, program.clone(), Some(level));
+                assert_eq!(token(member).as_ref(), Some(&first));
+                assert_eq!(level_gauges(member)[0], level);
+            }
+            assert_same_data(&cluster.members);
+        }
+
+        assert!(holder.try_wait().unwrap().is_none(), "the holder has ended at level {level}");
+        let output = holder.wait_with_output().unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    }
 }

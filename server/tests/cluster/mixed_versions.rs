@@ -8,17 +8,13 @@ use serde_json::json;
 use tenure_data::entry::Proposal;
 use tenure_disk::Files;
 use tenure_disk::wal::{Wal, WalOptions};
-use tenure_grpc::etcdserverpb::auth_client::AuthClient;
 use tenure_grpc::internal::feature_level_client::FeatureLevelClient;
 use tenure_grpc::internal::feature_level_server::{FeatureLevel, FeatureLevelServer};
-use tenure_harness::{Cluster, Launch, Server, earlier_level, earlier_program, eventually};
-use tenure_proto::etcdserverpb::request_op::Request::{RequestPut, RequestTxn};
-use tenure_proto::etcdserverpb::{AuthRoleAddRequest, PutRequest, RequestOp, TxnRequest};
-use tenure_proto::internal::command::Operation;
-use tenure_proto::internal::{Claims, Command, KnownLevelRequest, KnownLevelResponse};
-use tenure_state::level::{self, LATEST};
+use tenure_harness::{Cluster, Launch, Server, earlier_level, earlier_program, eventually, post};
+use tenure_proto::internal::{KnownLevelRequest, KnownLevelResponse};
+use tenure_state::level::{self, LATEST, OLDEST};
 use tonic::transport::server::TcpIncoming;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 use super::rpcs::call_all;
 use super::support::{
@@ -87,53 +83,29 @@ pub fn level_of_log(member: &mut Server) -> u32 {
     commands.map(|(command, _)| level::required(&command)).max().unwrap()
 }
 
-#[test]
-fn required_feature_level_depends_on_operation_claims_and_keys() {
-    let required = |operation, claims| {
-        level::required(&Command { operation: Some(operation), claims, ..Command::default() })
-    };
-    let txn =
-        |request| TxnRequest { failure: vec![RequestOp { request: Some(request) }], ..Default::default() };
-    let nested_put = |key: &'static str| {
-        Operation::Txn(txn(RequestTxn(txn(RequestPut(PutRequest { key: key.into(), ..Default::default() })))))
-    };
-
-    assert_eq!(required(nested_put("/_tenure/lock/a"), None), 0);
-    assert_eq!(required(nested_put("/_tenure/lock/a"), Some(Claims::default())), 2);
-    assert_eq!(required(nested_put("/_tenure/slot/a"), None), 5);
-    assert_eq!(required(Operation::CompactInternal(Default::default()), None), 1);
-    assert_eq!(required(Operation::AuthChange(Default::default()), None), 2);
-    assert_eq!(required(Operation::RevisionRaise(Default::default()), None), 5);
-    assert_eq!(required(Operation::AutoCompact(Default::default()), None), 7);
-    assert_eq!(required(Operation::RevisionAges(Default::default()), None), 7);
-    assert_eq!(required(Operation::RecordEvents(Default::default()), None), 7);
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes too long for the default run"]
 async fn no_rpc_proposes_a_command_above_the_feature_level() {
-    for (level, highest_command) in [(0, 0), (4, level::AUTH), (LATEST, level::LEASES_END_WITH_KEYS)] {
+    for level in [OLDEST, LATEST] {
         let (mut cluster, _) = cluster_at_level(3, level);
-        if level > 0 {
-            wait_for_level(&cluster, level);
-        }
+        wait_for_level(&cluster, level);
         call_all(&cluster.members[0], level, "first").await;
         call_all(&cluster.members[1], level, "second").await;
 
         assert_same_data(&cluster.members[..2]);
-        assert_eq!(level_of_log(&mut cluster.members[0]), highest_command);
+        assert!(level_of_log(&mut cluster.members[0]) <= level);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes too long for the default run"]
 async fn lagging_follower_accepts_commands_of_raised_level() {
-    let (cluster, reported) = cluster_at_level(5, 0);
+    let (cluster, reported) = cluster_at_level(5, OLDEST);
     let leader = cluster.leader().await;
     let follower = &cluster.members[(leader + 1) % 4];
-    let mut client = AuthClient::connect(follower.endpoint()).await.unwrap();
-    let role = AuthRoleAddRequest { name: "shop".into() };
-    assert_eq!(client.role_add(role.clone()).await.unwrap_err().code(), Code::FailedPrecondition);
+    let policy = json!({"name": "db", "set": {"replicas": {"ids": ["a", "b", "c"]}}});
+    let (_, refusal) = post(follower.launch.client_port, "/v1/elections/policy", &policy.to_string());
+    assert!(refusal.contains("upgrade all members first"), "{refusal}");
 
     // The follower reports its level as soon as it resumes, while it still has these entries to
     // fetch.
@@ -145,7 +117,7 @@ async fn lagging_follower_accepts_commands_of_raised_level() {
     reported.store(LATEST, Ordering::Relaxed);
     follower.resume();
     wait_for_level(&cluster, LATEST);
-    client.role_add(role).await.unwrap();
+    call(follower, "/v1/elections/policy", &policy);
 }
 
 /// Returns the highest level that member 0 knows.
@@ -173,9 +145,7 @@ async fn all_rpcs_keep_earlier_release_members_consistent() {
     }
     cluster.start_all();
     let level = known_level(&cluster).await;
-    if level > 0 {
-        wait_for_level(&cluster, level);
-    }
+    wait_for_level(&cluster, level);
 
     for (leader, name) in [(0, "old-leader"), (2, "new-leader")] {
         let id = cluster.status(leader).await.unwrap().header.unwrap().member_id;

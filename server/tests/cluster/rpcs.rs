@@ -56,9 +56,8 @@ pub async fn call_all(member: &Server, level: u32, name: &str) {
         let is_expected = match (line[1].parse::<u32>(), &outcome) {
             (Ok(required), Ok(_)) => required <= level,
             (Ok(required), Err(status)) => required > level && !status.message().contains("timed out"),
-            (Err(_), outcome) => {
-                outcome.as_ref().is_err_and(|status| format!("{:?}", status.code()) == line[1])
-            }
+            (Err(_), Ok(_)) => line[1] == "Ok",
+            (Err(_), Err(status)) => format!("{:?}", status.code()) == line[1],
         };
         if !is_expected {
             unexpected.push(format!("{} {request}: {outcome:?}", line[0]));

@@ -33,16 +33,11 @@ pub fn wait_for_any_log(cluster: &Cluster, text: &str) {
 
 /// Waits until a member has begun to receive a snapshot since its last start.
 pub fn wait_for_snapshot(member: &Server) {
-    // The second wording is that of 0.1.0.
-    let lines = ["receiving a snapshot", "a snapshot is coming"];
-    eventually(lines[0], TIMEOUT, || lines.iter().find(|line| member.latest_log().contains(*line)));
+    wait_for_log(member, "receiving a snapshot");
 }
 
 pub fn wait_for_level(cluster: &Cluster, level: u32) {
-    // Earlier releases log the number under the key `level`.
-    let lines = ["feature_level", "level"].map(|key| format!(r#"can no longer join it","{key}":{level}"#));
-    let has_line = |log: String| lines.iter().any(|line| log.contains(line));
-    eventually(&lines[0], TIMEOUT, || cluster.members.iter().find(|member| has_line(member.log())));
+    wait_for_any_log(cluster, &format!(r#"can no longer join it","feature_level":{level}"#));
 }
 
 /// Returns the response to a request, which is retried while the cluster is unavailable.

@@ -146,11 +146,11 @@ fn config_file_overrides_flags_and_env_with_a_warning() {
 
 #[test]
 fn feature_level_limit_applies_beside_a_config_file() {
-    let by_flag = run_with("--config-file t.yml --max-feature-level 5", &[], "name: y");
-    let by_variable = run_with("--config-file t.yml", &[("TENURE_MAX_FEATURE_LEVEL", "5")], "name: y");
+    let by_flag = run_with("--config-file t.yml --max-feature-level 8", &[], "name: y");
+    let by_variable = run_with("--config-file t.yml", &[("TENURE_MAX_FEATURE_LEVEL", "8")], "name: y");
 
     for (config, warnings) in [by_flag, by_variable] {
-        assert_eq!(config.membership.feature_level_max, 5);
+        assert_eq!(config.membership.feature_level_max, 8);
         assert!(warnings.is_empty(), "{warnings:?}");
     }
 }

@@ -57,8 +57,14 @@ fn member_loads_all_data_written_in_format_6() {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn member_loads_all_data_written_in_format_7() {
     check_format("format-7");
+}
+
+#[test]
+fn member_loads_all_data_written_in_format_8() {
+    check_format("format-8");
 }
 
 fn check_format(name: &str) {

@@ -12,16 +12,8 @@ const ROUNDS: usize = 20;
 struct Member(Server);
 
 impl Member {
-    /// Starts a member, and waits for the feature level at which leases end with their keys.
     fn start() -> Member {
-        let member = Member(Server::start_with(&["--enable-v2=true"]));
-        eventually("the feature level", TIMEOUT, || {
-            let metrics = member.send("GET", "/metrics", "");
-            let is_latest =
-                |line: &str| line == format!("tenure_feature_level {}", tenure_state::level::LATEST);
-            metrics.lines().any(is_latest).then_some(())
-        });
-        member
+        Member(Server::start_with(&["--enable-v2=true"]))
     }
 
     #[track_caller]
@@ -79,14 +71,6 @@ fn key_with_ttl_has_one_lease_that_ends_with_it() {
     member.send("DELETE", "/v1/keys/a", "");
     member.send("PUT", "/v1/keys/b", "permanent");
     assert_eq!((member.keys(), member.leases()), (1, 0));
-}
-
-#[test]
-fn held_feature_level_grants_ordinary_leases() {
-    let member = Member(Server::start_with(&["--max-feature-level=6"]));
-    member.send("PUT", "/v1/keys/a?ttl=1h", "value");
-    member.send("DELETE", "/v1/keys/a", "");
-    assert_eq!((member.keys(), member.leases()), (0, 1));
 }
 
 #[test]

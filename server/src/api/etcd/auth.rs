@@ -9,7 +9,7 @@ use tenure_proto::etcdserverpb::*;
 use tenure_proto::internal::auth_change::Change;
 use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{AuthChange, AuthEnable, Author, Command, PasswordChange, UserAdd};
-use tenure_state::{AuthRefusal, level};
+use tenure_state::AuthRefusal;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
 
@@ -50,7 +50,7 @@ fn root_permission() -> tenure_proto::authpb::Permission {
 impl AuthService {
     /// Proposes a change to the auth state. `author` is `None` if the server initiates the change.
     async fn write(&self, author: Option<Author>, change: Change) -> Result<Option<ResponseHeader>, Status> {
-        // Apply refuses this too, but the entry would abort members of earlier versions.
+        // Apply refuses this too, but only after the name has reached the log.
         tenure_state::auth::check_name_length(&change).map_err(status::denied)?;
 
         let operation = Some(Operation::AuthChange(AuthChange { change: Some(change) }));
@@ -100,8 +100,7 @@ impl AuthService {
 
         // The server proposes this change itself, so it has no author.
         let author = None;
-        let change = signing_key_change(self.view.machine().level());
-        self.write(author, change).await?;
+        self.write(author, Change::SigningKey(new_signing_key())).await?;
 
         // Read the key back, because a concurrent login may have stored its own first.
         match self.authorizer.signing_key() {
@@ -109,16 +108,6 @@ impl AuthService {
             // Not expected after the write. A timeout makes the client retry the login.
             None => Err(status::from_error(Unavailable::TimedOut.into())),
         }
-    }
-}
-
-/// Returns the change that stores a new signing key if there is still none. At lower feature levels
-/// only `Enable` can do that, which also undoes an `AuthDisable` that is applied before it.
-fn signing_key_change(feature_level: u32) -> Change {
-    if feature_level >= level::SIGNING_KEY_CHANGE {
-        Change::SigningKey(new_signing_key())
-    } else {
-        enable_change()
     }
 }
 
@@ -330,16 +319,5 @@ impl Auth for AuthService {
     ) -> Result<Response<AuthRoleRevokePermissionResponse>, Status> {
         let header = self.write_as_caller(request, Change::RoleRevokePermission).await?;
         Ok(Response::new(AuthRoleRevokePermissionResponse { header }))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn login_stores_the_signing_key_without_enable_once_the_level_allows() {
-        assert!(matches!(signing_key_change(level::SIGNING_KEY_CHANGE), Change::SigningKey(_)));
-        assert!(matches!(signing_key_change(level::SIGNING_KEY_CHANGE - 1), Change::Enable(_)));
     }
 }

@@ -100,7 +100,6 @@ impl ElectionsApi for ElectionsService {
         let request = request.into_inner();
 
         let store = self.for_candidate(&author, &request).await?;
-        store.check_acquisition_id(request.acquisition_id).await.map_err(reason::from_failure)?;
 
         let response = elections(&store).stand(&request).await.map_err(reason::from_error)?;
         Ok(Response::new(StandResponse { header: self.header(response.header), ..response }))
@@ -213,9 +212,6 @@ impl ElectionsApi for ElectionsService {
             if policy.replicas.as_ref().is_some_and(|replicas| !replicas.ids.is_empty()) {
                 self.store.require_level(level::ELECTION_REPLICAS, "lists of replicas").await?;
             }
-            if policy.quorum() > 0 {
-                self.store.require_level(level::ELECTION_QUORUM, "quorums for elections").await?;
-            }
             elections(&store).check_preemption(name, policy).await.map_err(reason::from_error)?;
         }
 
@@ -249,7 +245,6 @@ impl ElectionsApi for ElectionsService {
 
         let store = self.for_candidate(&author, &request).await?;
         let observer = self.for_session(&author, &request.name, 0).await?;
-        store.check_acquisition_id(request.acquisition_id).await.map_err(reason::from_failure)?;
 
         let candidacy = if request.withdraw_on_disconnect {
             Candidacy::start_detached(elections(&store), elections(&store.as_system()), request).await

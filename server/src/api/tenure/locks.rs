@@ -264,7 +264,6 @@ impl LocksService {
         let order: Vec<String> =
             if names.len() > 1 { names.map(str::to_owned).collect() } else { Vec::new() };
         let store = self.store.open(author, claims).await?;
-        store.check_acquisition_id(request.acquisition_id).await.map_err(reason::from_failure)?;
 
         let wait = parse_wait(request.wait_ms)?;
         let keep_place = request.keep_place;

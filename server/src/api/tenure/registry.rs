@@ -12,7 +12,7 @@ use tenure_proto::etcdserverpb::ResponseHeader;
 use tenure_proto::internal::{Author, Claims};
 use tenure_proto::tenure::v1::*;
 use tenure_recipes::Primitives;
-use tenure_state::{Revision, level};
+use tenure_state::Revision;
 use tokio::sync::watch::Receiver;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -51,14 +51,11 @@ impl Registry for RegistryService {
         &self,
         request: Request<RegisterRequest>,
     ) -> Result<Response<RegisterResponse>, Status> {
-        let Registration { service, session, remote, .. } =
+        let Registration { service, session, .. } =
             request.get_ref().registration.clone().unwrap_or_default();
         let claims = claims::with_session(claims::to_write(SERVICE, &service), session);
         let (store, request) = self.store.open_for(request, |_| claims).await?;
 
-        if remote {
-            self.store.require_level(level::REMOTE_INSTANCES, "health checks").await?;
-        }
         Ok(Response::new(call_recipe!(self, store.register(request))))
     }
 
@@ -122,7 +119,6 @@ impl Registry for RegistryService {
         };
         let (store, request) = self.store.open_for(request, |_| claims).await?;
 
-        self.store.require_level(level::HOST_DRAINS, "kept drains of hosts").await?;
         Ok(Response::new(call_recipe!(self, store.set_host_drain(request))))
     }
 
@@ -204,14 +200,6 @@ impl Registry for RegistryService {
         request: Request<SetServicePolicyRequest>,
     ) -> Result<Response<SetServicePolicyResponse>, Status> {
         let (store, request) = self.store.open_for(request, |_| claims::to_administer()).await?;
-        if let Some(check) = request.policy.as_ref().and_then(|policy| policy.check.as_ref()) {
-            self.store.require_level(level::REMOTE_INSTANCES, "health checks").await?;
-            if has_options(check) {
-                self.store
-                    .require_level(level::CHECK_OPTIONS, "URLs, HTTPS and headers in health checks")
-                    .await?;
-            }
-        }
         store.check_space(request.encoded_len()).await.map_err(reason::from_failure)?;
 
         Ok(Response::new(call_recipe!(self, store.set_policy(request))))
@@ -289,14 +277,6 @@ impl RegistryService {
         let results = registry.heartbeat(&request.heartbeats).await.map_err(to_status)?;
         Ok(HeartbeatResponse { header, results })
     }
-}
-
-/// Returns whether a check uses settings that need [`level::CHECK_OPTIONS`].
-fn has_options(check: &HealthCheck) -> bool {
-    // The pattern names every field, so that a new one fails to compile until it has a level.
-    let HealthCheck { question: _, endpoint: _, every_s: _, timeout_ms: _, port, server_name, headers, tls } =
-        check;
-    *port != 0 || !server_name.is_empty() || !headers.is_empty() || tls.is_some()
 }
 
 /// Returns the permission to read these services.

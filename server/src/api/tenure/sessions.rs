@@ -64,12 +64,11 @@ impl Sessions for SessionService {
         let session::Opened { session, existed, revision } = open(&store, &operation).await?;
 
         let header = Some(self.headers.at(Revision(revision)));
-        let tracks_acquisitions = store.tracks_acquisitions();
         Ok(Response::new(OpenSessionResponse {
             header,
             session: Some(session),
             existed,
-            tracks_acquisitions,
+            tracks_acquisitions: true,
         }))
     }
 
@@ -232,10 +231,6 @@ impl SessionService {
     ) -> Result<EndAcquisitionsResponse, Status> {
         let EndAcquisitionsRequest { session, acquisition_ids } = request;
         let store = self.open_to_acknowledge(author, session).await?;
-
-        // One id is enough to check that the cluster supports acquisition ids. 0 means no id.
-        let any_id = acquisition_ids.first().copied().unwrap_or(0);
-        store.check_acquisition_id(any_id).await.map_err(reason::from_failure)?;
 
         let ended =
             acquisitions::end(&store, &Root::server(), session, &acquisition_ids, store.unix_ms()).await;
@@ -429,7 +424,7 @@ async fn respond(
         stream::iter(renewed).map(|(id, ttl)| describe_renewal(store, id.0, ttl, report_store.as_ref()));
     let beats =
         descriptions.buffered(CONCURRENT_REPORTS_MAX).try_collect().await.map_err(reason::from_failure)?;
-    Ok(BeatResponse { header, beats, tracks_acquisitions: store.tracks_acquisitions() })
+    Ok(BeatResponse { header, beats, tracks_acquisitions: true })
 }
 
 /// Builds the result of one session's renewal. If `report_store` is given, includes a report of

@@ -11,7 +11,7 @@ use tenure_state::ProposalId;
 use tokio::sync::oneshot;
 
 use crate::planted::{self, Bug};
-use crate::raft::{LeaderTerm, Reply, Reservation, SkipReason, Unavailable};
+use crate::raft::{LeaderTerm, Reply, Reservation, Unavailable};
 
 /// Size in bytes at which a batch is full. A single larger proposal still fits.
 const BATCH_BYTES: usize = 256 << 10;
@@ -37,8 +37,6 @@ pub struct PendingProposals {
 }
 
 struct Table {
-    /// The feature level is active at which proposals are recognised by run and number.
-    deduplicated: bool,
     /// Number of the first slot.
     first: u64,
     /// Slots ordered by number; `None` if the outcome is known already.
@@ -67,7 +65,6 @@ pub struct Outgoing {
 struct Slot {
     proposal: Bytes,
     deferrable: bool,
-    has_run: bool,
     /// Leadership for which the proposal was last sent. `None` if it was certainly not written
     /// there.
     sent: Option<LeaderTerm>,
@@ -76,17 +73,6 @@ struct Slot {
 }
 
 impl Slot {
-    /// Replaces the proposal's trailer with `id`, which includes the run ID for deduplication.
-    fn set_run(&mut self, id: ProposalId) {
-        debug_assert!(!self.has_run);
-        let command = &self.proposal[..self.proposal.len() - ProposalTrailer::BYTES];
-        let mut proposal = Vec::with_capacity(command.len() + ProposalTrailer::ID_BYTES);
-        proposal.extend_from_slice(command);
-        ProposalTrailer::append_id(id, &mut proposal);
-        self.proposal = proposal.into();
-        self.has_run = true;
-    }
-
     /// Reports the outcome. The receiver may be gone, which is not an error.
     fn complete(self, outcome: Outcome) {
         drop(self.reservation);
@@ -96,14 +82,12 @@ impl Slot {
 
 impl PendingProposals {
     /// Creates an empty table. `seed` must be random, so that the proposal numbers do not collide
-    /// with those used before a restart. `deduplicated` is true if the feature level requires a run
-    /// ID in each proposal.
-    pub fn new(member: u64, seed: u64, deduplicated: bool, timeout_ms: u64) -> PendingProposals {
+    /// with those used before a restart.
+    pub fn new(member: u64, seed: u64, timeout_ms: u64) -> PendingProposals {
         // Halve the seed, so that the numbers cannot overflow. The first number is also the run ID,
         // which must not be 0.
         let first = (seed >> 1).max(1);
         let table = Table {
-            deduplicated,
             first,
             slots: VecDeque::new(),
             unsent: first,
@@ -138,18 +122,11 @@ impl PendingProposals {
         let waker = {
             let mut table = self.table.lock();
             let number = table.next_number();
-            ProposalTrailer::append_id(self.id(&table, number), &mut proposal);
+            let id = ProposalId { member: self.member, run: self.run, number, floor: table.first };
+            ProposalTrailer::append_id(id, &mut proposal);
 
             let proposal = proposal.into();
-            let has_run = table.deduplicated;
-            table.slots.push_back(Some(Slot {
-                proposal,
-                deferrable,
-                has_run,
-                sent: None,
-                responder,
-                reservation,
-            }));
+            table.slots.push_back(Some(Slot { proposal, deferrable, sent: None, responder, reservation }));
             table.sender_waker.take()
         };
 
@@ -157,13 +134,6 @@ impl PendingProposals {
             waker.wake();
         }
         receiver
-    }
-
-    /// Builds the ID of proposal `number`. The fields used for deduplication, `run` and `floor`,
-    /// are 0 until the cluster supports that feature.
-    fn id(&self, table: &Table, number: u64) -> ProposalId {
-        let (run, floor) = if table.deduplicated { (self.run, table.first) } else { (0, 0) };
-        ProposalId { member: self.member, run, number, floor }
     }
 
     /// Returns the next batch for this leader: first the proposals to send again, then new ones in
@@ -191,38 +161,13 @@ impl PendingProposals {
         }
     }
 
-    /// Fails or resends proposal `number` after the state machine skipped its log entry.
-    pub fn on_skipped(&self, number: u64, reason: SkipReason) {
-        let mut table = self.table.lock();
-        match reason {
-            // Applying the first copy completes the proposal. If it is still pending, that result
-            // was lost and the outcome is unknown.
-            SkipReason::Repeated => {
-                tracing::debug!(number, "skipped a duplicate proposal in the log");
-                let slot = table.remove(number);
-                drop(table);
-                if let Some(slot) = slot {
-                    slot.complete(Err(Unavailable::LeaderChanged));
-                }
-            }
-            SkipReason::WithoutRun => {
-                // The cluster now requires a run ID for deduplication. Add it and resend.
-                table.deduplicated = true;
-                let id = self.id(&table, number);
-                let Some(slot) = table.slot(number).filter(|slot| !slot.has_run) else { return };
-                slot.set_run(id);
-
-                // Queue a retry only if the proposal was sent; otherwise it is still queued.
-                if slot.sent.take().is_some() {
-                    table.retries.push_back(number);
-                }
-
-                let waker = table.sender_waker.take();
-                drop(table);
-                if let Some(waker) = waker {
-                    waker.wake();
-                }
-            }
+    /// Handles a duplicate of proposal `number` in the log. Applying the first copy completes the
+    /// proposal. If it is still pending, that result was lost and the outcome is unknown.
+    pub fn on_skipped(&self, number: u64) {
+        tracing::debug!(number, "skipped a duplicate proposal in the log");
+        let slot = self.table.lock().remove(number);
+        if let Some(slot) = slot {
+            slot.complete(Err(Unavailable::LeaderChanged));
         }
     }
 
@@ -414,11 +359,10 @@ impl Table {
             let is_first_copy = slot.sent.is_none();
             debug_assert!(is_first_copy || planted::is(Bug::SendTwice) || planted::is(Bug::ApplyTwice));
             slot.sent = Some(leader_term);
-            let has_run = slot.has_run;
             bytes += slot.proposal.len();
             batch.push(Outgoing { proposal: slot.proposal.clone(), deferrable: slot.deferrable });
             // Fault injection for tests: send the proposal a second time.
-            if is_first_copy && has_run && (planted::is(Bug::SendTwice) || planted::is(Bug::ApplyTwice)) {
+            if is_first_copy && (planted::is(Bug::SendTwice) || planted::is(Bug::ApplyTwice)) {
                 self.retries.push_back(number);
             }
         }

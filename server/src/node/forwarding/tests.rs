@@ -12,7 +12,7 @@ use tenure_state::{Response, Revision};
 use tokio::sync::oneshot;
 
 use super::pending::{Outcome, Outgoing, PendingProposals, Refusal};
-use crate::raft::{LeaderTerm, Reply, SkipReason, Unavailable};
+use crate::raft::{LeaderTerm, Reply, Unavailable};
 
 const MEMBER: u64 = 0xa;
 const TIMEOUT_MS: u64 = 7_000;
@@ -20,8 +20,7 @@ const FIRST: LeaderTerm = LeaderTerm { term: 3, member: 1 };
 const SECOND: LeaderTerm = LeaderTerm { term: 4, member: 2 };
 
 fn pending() -> PendingProposals {
-    let deduplicated = true;
-    PendingProposals::new(MEMBER, 1_000, deduplicated, TIMEOUT_MS)
+    PendingProposals::new(MEMBER, 1_000, TIMEOUT_MS)
 }
 
 fn add(pending: &PendingProposals, payload: &[u8]) -> oneshot::Receiver<Outcome> {
@@ -210,39 +209,10 @@ fn skipped_duplicate_fails_a_still_pending_proposal() {
 
     pending.complete(batch[0].1, reply(5));
     for (_, number) in &batch {
-        pending.on_skipped(*number, SkipReason::Repeated);
+        pending.on_skipped(*number);
     }
 
     assert_eq!((index(&mut a), index(&mut b)), (Some(Ok(5)), Some(Err(Unavailable::LeaderChanged))));
-}
-
-#[test]
-fn proposal_without_run_id_is_resent_once_with_one() {
-    let deduplicated = false;
-    let pending = PendingProposals::new(MEMBER, 1_000, deduplicated, TIMEOUT_MS);
-    let _receivers = [add(&pending, b"a"), add(&pending, b"b")];
-    let poll = || match pending.poll_batch(FIRST, &mut Context::from_waker(Waker::noop())) {
-        Poll::Ready(batch) => batch.into_iter().map(|outgoing| outgoing.proposal).collect(),
-        Poll::Pending => Vec::new(),
-    };
-
-    let first: Vec<Bytes> = poll();
-    assert_eq!(first.iter().map(Bytes::len).collect::<Vec<_>>(), [1 + ProposalTrailer::BYTES; 2]);
-    let numbers: Vec<u64> =
-        first.iter().map(|proposal| ProposalTrailer::decode(proposal).unwrap().number).collect();
-
-    pending.on_skipped(numbers[0], SkipReason::WithoutRun);
-    let resent = poll();
-    assert_eq!(resent.len(), 1);
-    assert_eq!(resent[0].len(), 1 + ProposalTrailer::ID_BYTES);
-    assert_eq!(ProposalTrailer::decode(&resent[0]).unwrap().number, numbers[0]);
-
-    // Another copy without a run does not affect the proposal that has one.
-    pending.on_skipped(numbers[0], SkipReason::WithoutRun);
-    assert!(poll().is_empty());
-
-    let _c = add(&pending, b"c");
-    assert_eq!(poll()[0].len(), 1 + ProposalTrailer::ID_BYTES);
 }
 
 struct WakeCounter(AtomicUsize);

@@ -10,7 +10,7 @@ use tenure_data::apply::{Assembled, Batch, Outcome};
 use tenure_disk::store::Loaded;
 use tenure_state::{Admission, Effect, Effort, Execution, Position, ProposalId};
 
-use super::{SkipReason, StateMachine, leader_term};
+use super::{StateMachine, leader_term};
 use crate::planted::{self, Bug};
 use crate::raft::types::{Deferred, LogId, Reply, StoredMembership, TypeConfig};
 use crate::raft::{View, codec};
@@ -35,7 +35,8 @@ struct LargeEntry {
 /// An entry whose result is not reported yet.
 struct Applied {
     origin: Origin,
-    result: Result<Outcome, SkipReason>,
+    /// `None` if the entry was skipped as a duplicate.
+    result: Option<Outcome>,
 }
 
 /// State of an entry after its first step.
@@ -47,11 +48,11 @@ enum Progress {
 
 impl Origin {
     fn applied(self, outcome: Outcome) -> Progress {
-        Progress::Done(Applied { origin: self, result: Ok(outcome) })
+        Progress::Done(Applied { origin: self, result: Some(outcome) })
     }
 
-    fn skipped(self, reason: SkipReason) -> Progress {
-        Progress::Done(Applied { origin: self, result: Err(reason) })
+    fn skipped(self) -> Progress {
+        Progress::Done(Applied { origin: self, result: None })
     }
 }
 
@@ -147,8 +148,7 @@ impl StateMachine {
             Admission::First => {}
             // Fault injection for tests: apply a duplicate.
             Admission::Repeated if planted::is(Bug::ApplyTwice) => {}
-            Admission::Repeated => return Ok(origin.skipped(SkipReason::Repeated)),
-            Admission::WithoutRun => return Ok(origin.skipped(SkipReason::WithoutRun)),
+            Admission::Repeated => return Ok(origin.skipped()),
         }
 
         let mut execution = Execution::new(to_position(&origin.log_id), command);
@@ -189,7 +189,7 @@ impl StateMachine {
         drop(machine);
 
         bulk::discard(removed_leases);
-        self.report(Applied { origin, result: Ok(outcome) });
+        self.report(Applied { origin, result: Some(outcome) });
         self.publish_applied();
         Ok(())
     }
@@ -203,14 +203,11 @@ impl StateMachine {
         // A proposal that was made for another member has no caller here.
         let local_proposal = proposal.filter(|id| id.member == self.log.sole_voter.member);
 
-        let Outcome { result, revision, effects, deferred: reads } = match result {
-            Ok(outcome) => outcome,
-            Err(reason) => {
-                if let Some(id) = local_proposal {
-                    self.listener.on_skipped(id.number, reason);
-                }
-                return;
+        let Some(Outcome { result, revision, effects, deferred: reads }) = result else {
+            if let Some(id) = local_proposal {
+                self.listener.on_skipped(id.number);
             }
+            return;
         };
         if !effects.is_empty() {
             self.listener.on_applied(to_position(&log_id), effects);

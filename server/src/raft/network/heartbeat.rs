@@ -59,7 +59,7 @@ impl Connection {
         let record = HeartbeatResponse {
             age_ms: 0,
             round_trip_ms: round_trip.as_millis() as u64,
-            disks: response.disks,
+            disks: response.disks.unwrap_or_default(),
         };
         let result = message::decode_append_response(response).map_err(|error| self.unreachable(error))?;
         self.heartbeats.contacts.lock().member(self.target).response = result.is_ok().then_some(record);

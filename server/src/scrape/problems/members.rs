@@ -162,15 +162,8 @@ impl MemberChecks {
 async fn fetch_facts(id: u64, peers: Peers) -> Option<Received> {
     let mut client = FactsClient::new(peers.channel(id, Lane::Forwarding)?);
     let call = client.get(peers.request_to(id, FactsRequest {}));
-    match tokio::time::timeout(CALL_TIMEOUT, call).await.ok()? {
-        Ok(response) => Some(response.into_inner().into()),
-        // Such a member lists its own problems.
-        Err(status) if status.code() == tonic::Code::Unimplemented => {
-            let facts = Facts { version: Some("0.4.0 or earlier".to_owned()), ..Facts::default() };
-            Some(Received { facts, ..Received::default() })
-        }
-        Err(_) => None,
-    }
+    let response = tokio::time::timeout(CALL_TIMEOUT, call).await.ok()?.ok()?;
+    Some(response.into_inner().into())
 }
 
 #[tonic::async_trait]

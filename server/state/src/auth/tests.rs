@@ -170,8 +170,6 @@ fn storing_the_signing_key_does_not_undo_disabling() {
     let store_key = |key: &'static str| {
         Operation::AuthChange(AuthChange { change: Some(Change::SigningKey(key.into())) })
     };
-    let command = Command { operation: Some(store_key("key")), ..Command::default() };
-    assert_eq!(level::required(&command), level::SIGNING_KEY_CHANGE);
 
     // As after a restore, authentication is enabled and there is no key.
     let mut solo = Solo::default();
@@ -369,7 +367,7 @@ fn empty_auth_changes_do_not_panic() {
 #[test]
 fn auth_changes_require_feature_level() {
     let mut solo = Solo::default();
-    assert_eq!(change(&mut solo, "", add_user("root")), Err(Refusal::AuthUnsupported));
+    assert_eq!(change(&mut solo, "", add_user("root")), Err(Refusal::UnknownCommand));
 }
 
 #[test]

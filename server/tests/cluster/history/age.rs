@@ -44,12 +44,6 @@ async fn new_leader_compacts_by_revisions_at_once() {
     assert!(!is_compacted(&cluster.members[0], revisions[2]));
 }
 
-#[test]
-fn history_ages_at_a_held_feature_level() {
-    let server = Server::start_with(&["--auto-compaction-retention=1s", "--max-feature-level=6"]);
-    wait_until_compacted(&server, write_history(&server));
-}
-
 #[tokio::test]
 #[ignore = "needs libfaketime"]
 async fn added_member_inherits_ages_and_running_member_ignores_clock_jumps() {

@@ -8,22 +8,20 @@ const QUOTA: &str = "--quota-backend-bytes=1000000";
 
 #[test]
 fn only_the_oldest_history_is_compacted_after_a_restart() {
-    for level in ["--max-feature-level=6", "--max-feature-level=7"] {
-        let mut server = Server::start_with(&[QUOTA, WHEN_FULL, level]);
-        let revisions: Vec<i64> = (0..85).map(|_| put(&server, 0, 10_000).unwrap()).collect();
-        assert_eq!(quota_compactions(&server), 0);
+    let mut server = Server::start_with(&[QUOTA, WHEN_FULL]);
+    let revisions: Vec<i64> = (0..85).map(|_| put(&server, 0, 10_000).unwrap()).collect();
+    assert_eq!(quota_compactions(&server), 0);
 
-        server.kill();
-        server.restart();
-        for _ in 0..8 {
-            put(&server, 0, 10_000).unwrap();
-        }
-
-        wait_until_compacted(&server, revisions[5]);
-        assert!(!is_compacted(&server, revisions[15]));
-        crate::cluster::support::wait_for_log(&server, "compacted the oldest history");
-        assert_eq!(quota_compactions(&server), 1);
+    server.kill();
+    server.restart();
+    for _ in 0..8 {
+        put(&server, 0, 10_000).unwrap();
     }
+
+    wait_until_compacted(&server, revisions[5]);
+    assert!(!is_compacted(&server, revisions[15]));
+    crate::cluster::support::wait_for_log(&server, "compacted the oldest history");
+    assert_eq!(quota_compactions(&server), 1);
 }
 
 #[test]

@@ -132,7 +132,7 @@ fn error_text(refusal: Refusal) -> String {
         Refusal::MemberNotFound => "member not found",
         Refusal::Auth(refusal) => refusal.text(),
         // etcd has no equivalent.
-        Refusal::GuardFailed | Refusal::UnknownCommand | Refusal::AuthUnsupported => {
+        Refusal::GuardFailed | Refusal::UnknownCommand => {
             return format!("{refusal:?}");
         }
     };
