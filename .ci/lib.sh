@@ -5,8 +5,8 @@
 cache="${TENURE_PEERS:-$HOME/.cache/tenure-peers}"
 binaries="${CARGO_TARGET_DIR:-target}/debug"
 
-# The commit of 0.6.0, against which CI tests upgrades and the interfaces of the libraries.
-latest_release=57c2e6aba8a242606db32de9128877c0122516d3
+# The commit of 0.7.0, against which CI tests upgrades and the interfaces of the libraries.
+latest_release=a467fd66f8024b1ed73c1ceeddb29472f7e6c29e
 
 published_crates=(tenure-proto tenure-grpc tenure-recipes tenure-tls tenure-client)
 

@@ -1,14 +1,24 @@
 #!/usr/bin/env bash
 # Fails if the public interface of the Go or Python library has an incompatible change since the
-# latest release. Works on a copy, and changes nothing.
+# latest release that is not in the list of accepted breaks. Works on a copy, and changes nothing.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 source .ci/lib.sh
 
 apidiff_version=v0.0.0-20261121134650-e1094eeca1b5
 griffe_version=2.4.1
+accepted=clients/accepted-breaks.txt
+
+# Copies the lines of a report that name no accepted break: unaccepted LANGUAGE
+unaccepted() {
+  grep -vFf <(sed -n "s/^$1  *\(.*\)/ \1: /p" "$accepted") || [ $? = 1 ]
+}
 
 require_commit "$latest_release"
+if git diff --quiet "$latest_release" -- "$accepted" && grep -q '^[a-z]' "$accepted"; then
+  die "the entries of $accepted belong to the latest release; delete them"
+fi
+
 work="$(mktemp -d)"
 trap 'rm -rf "$work"' EXIT
 status=0
@@ -24,7 +34,7 @@ module="$(go list -C clients/go -m)"
 (cd clients/go && "$work/apidiff" -m -w "$work/current" "$module")
 
 # Its exit code does not depend on what it finds.
-changes="$("$work/apidiff" -m -incompatible "$work/released" "$work/current")"
+changes="$("$work/apidiff" -m -incompatible "$work/released" "$work/current" | unaccepted go)"
 if [ -n "$changes" ]; then
   echo "$changes" >&2
   status=1
@@ -34,6 +44,14 @@ fi
 tools="$(python_tools griffe "griffe==$griffe_version")"
 git clone --quiet --shared --no-checkout . "$work/clone"
 cp --recursive --parents clients/python/src "$work/clone"
-(cd "$work/clone" && "$tools/griffe" check tenure --search clients/python/src --against "$latest_release") || status=1
 
-[ "$status" = 0 ] || die "the libraries must keep the interfaces of the latest release; see docs/compatibility.md"
+# It exits with 1 after a break and after an error, and prints both.
+griffe=("$tools/griffe" check tenure --search clients/python/src --against "$latest_release" --no-color)
+report="$(cd "$work/clone" && "${griffe[@]}" 2>&1)" || [ $? = 1 ]
+changes="$(unaccepted python <<< "$report")"
+if [ -n "$changes" ]; then
+  echo "$changes" >&2
+  status=1
+fi
+
+[ "$status" = 0 ] || die "keep the interfaces of the latest release, or list a deliberate break in $accepted"

@@ -159,6 +159,31 @@
       </activation>
       <build>
         <plugins>
+          <!-- Sets the property "accepted" to Java's entries in the list of accepted breaks. -->
+          <plugin>
+            <artifactId>maven-antrun-plugin</artifactId>
+            <version>3.1.0</version>
+            <configuration>
+              <exportAntProperties>true</exportAntProperties>
+              <target>
+                <loadfile property="accepted" srcFile="${maven.multiModuleProjectDirectory}/../accepted-breaks.txt">
+                  <filterchain>
+                    <tokenfilter delimOutput=";">
+                      <containsregex pattern="^java +" replace=""/>
+                    </tokenfilter>
+                  </filterchain>
+                </loadfile>
+              </target>
+            </configuration>
+            <executions>
+              <execution>
+                <phase>verify</phase>
+                <goals>
+                  <goal>run</goal>
+                </goals>
+              </execution>
+            </executions>
+          </plugin>
           <plugin>
             <groupId>com.github.siom79.japicmp</groupId>
             <artifactId>japicmp-maven-plugin</artifactId>
@@ -172,6 +197,7 @@
               <parameter>
                 <excludes>
                   <exclude>org.example.tenure.internal</exclude>
+                  <exclude>${accepted}</exclude>
                 </excludes>
                 <ignoreMissingOldVersion>false</ignoreMissingOldVersion>
                 <breakBuildOnBinaryIncompatibleModifications>true</breakBuildOnBinaryIncompatibleModifications>
