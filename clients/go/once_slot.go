@@ -69,15 +69,10 @@ func (j *onceJob) isAttemptedBy(last *Run) bool {
 		return lag == 0
 	}
 
-	early := j.once.early()
 	offset := cmp.Or(last.Triggered, last.Started).Sub(j.slot)
 	// Hosts can have different versions of a zone's rules.
 	hasOtherRules := j.once.TimeZone != "" && lag < (j.once.Per/2).Truncate(time.Second)
-	if hasOtherRules || last.TimeZone != j.once.TimeZone {
-		return offset >= -early
-	}
-	// Version 0.2.0 records no trigger, and gives an early one the slot that is ending.
-	return last.Triggered.IsZero() && -early <= offset && offset < early
+	return (hasOtherRules || last.TimeZone != j.once.TimeZone) && offset >= -j.once.early()
 }
 
 // checkSkip refuses a skip that would hide a mistake, and logs one that another schedule has caused.

@@ -62,10 +62,7 @@ class Slot:
         offset_ms = (run.trigger_unix_ms or run.started_unix_ms) - self.start * 1000
         # Hosts can have different versions of a zone's rules.
         has_other_rules = self.time_zone is not None and lag < self.period // 2
-        if has_other_rules or run.time_zone != self.time_zone:
-            return offset_ms >= -self._early_ms
-        # Version 0.2.0 records no trigger, and gives an early one the slot that is ending.
-        return run.trigger_unix_ms is None and -self._early_ms <= offset_ms < self._early_ms
+        return (has_other_rules or run.time_zone != self.time_zone) and offset_ms >= -self._early_ms
 
     def trigger_long_after(self, run: Run) -> dict[str, object] | None:
         """Return this trigger as a message if it follows that of `run` by over half an hour."""
