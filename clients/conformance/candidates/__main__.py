@@ -98,7 +98,7 @@ def main() -> int:
         print(f"cannot prepare the programs under test: {error}", file=sys.stderr)
         return 2
 
-    if not asyncio.run(run(Setup(home, seed=0, commands=commands, mixed=False), arguments.only)):
+    if not asyncio.run(run(Setup(home, seed=0, commands=commands), arguments.only)):
         print(f"failed; logs in {home}")
         return 1
 

@@ -52,7 +52,6 @@ def parse_arguments() -> argparse.Namespace:
     add("--concurrency", type=int, default=20, help="episodes with client faults that run at once (20)")
     add("--fail-fast", action="store_true", help="stop at the first finding")
     add("--keep", action="store_true", help="keep the logs and timelines of a successful run too")
-    add("--mixed", action="store_true", help="excuse the documented exceptions for untracked acquisitions")
     add_program_arguments(parser)
     arguments = parser.parse_args()
 
@@ -178,7 +177,7 @@ def main() -> int:
         return 2
 
     print(f"seed {arguments.seed}; logs in {home}", flush=True)
-    setup = Setup(home, arguments.seed, commands, arguments.mixed)
+    setup = Setup(home, arguments.seed, commands)
     runner = asyncio.run(run(arguments, setup, selected))
     summarize(runner, arguments)
     if not runner.findings and not arguments.keep:

@@ -34,8 +34,6 @@ class Setup:
     seed: int
     #: The command of each selected driver.
     commands: dict[str, list[str]]
-    #: The server or the clients are too old to track acquisitions.
-    mixed: bool
     drivers: dict[str, Driver] = dataclasses.field(default_factory=dict)
 
     def spawn(self, kind: str) -> Driver:
@@ -127,7 +125,7 @@ class Episode:
     async def revoke(self, resource: Resource, action: str, holder: Entry, skip_delay: bool = False) -> None:
         """Take a grant away, and record what the checker may expect afterwards."""
         job = self.job_of(holder)
-        if job and (skip_delay or self.setup.mixed):
+        if job and skip_delay:
             affected = job.client.jobs if action == "kill" else [job]
             # These two name no token, so they hit any job that leads by then.
             for one in self.jobs if action in ("transfer", "preempt") else affected:

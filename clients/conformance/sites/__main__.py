@@ -106,7 +106,7 @@ def main() -> int:
         print(f"cannot prepare the programs under test: {error}", file=sys.stderr)
         return 2
 
-    if failures := asyncio.run(run(arguments, Setup(home, seed=0, commands=commands, mixed=False))):
+    if failures := asyncio.run(run(arguments, Setup(home, seed=0, commands=commands))):
         print(f"failed: {', '.join(failures)}; logs in {home}")
         return 1
 

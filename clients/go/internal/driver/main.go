@@ -1,8 +1,7 @@
 //go:build linux
 
 // Command driver runs jobs under locks and terms for the end-to-end test of holders.
-// clients/conformance/README.md describes its commands and events. It also builds with earlier
-// versions of the library.
+// clients/conformance/README.md describes its commands and events.
 package main
 
 import (
@@ -14,7 +13,6 @@ import (
 	"log"
 	"math"
 	"os"
-	"reflect"
 	"sync"
 	"time"
 
@@ -121,15 +119,10 @@ func open(c command) (*tenure.Client, error) {
 	return tenure.Open(c.Endpoints, options...)
 }
 
-func shutDown(client any, c command) {
-	recent, ok := client.(interface{ Shutdown(context.Context) error })
-	if !ok {
-		log.Fatal("this version of the library has no Shutdown")
-	}
-
+func shutDown(client *tenure.Client, c command) {
 	grace, cancel := context.WithTimeout(context.Background(), seconds(c.Grace))
 	defer cancel()
-	emit(c.Client, event{Kind: "closed", Text: fmt.Sprint(recent.Shutdown(grace))})
+	emit(c.Client, event{Kind: "closed", Text: fmt.Sprint(client.Shutdown(grace))})
 }
 
 func register(client *tenure.Client, c command) {
@@ -143,15 +136,11 @@ func register(client *tenure.Client, c command) {
 func stand(client *tenure.Client, c command) {
 	candidate := tenure.Candidate{ID: c.Job, Priority: c.Priority}
 	if c.FinalRank != 0 {
-		// Earlier versions of the library lack these fields.
-		set := func(field string, function any) {
-			reflect.ValueOf(&candidate).Elem().FieldByName(field).Set(reflect.ValueOf(function))
-		}
-		set("LiveRank", func(context.Context) (int64, error) { return c.FinalRank, nil })
-		set("FinalRank", func(_ context.Context, endedEpoch int64) (int64, error) {
+		candidate.LiveRank = func(context.Context) (int64, error) { return c.FinalRank, nil }
+		candidate.FinalRank = func(_ context.Context, endedEpoch int64) (int64, error) {
 			emit(c.Job, event{Kind: "final", Token: endedEpoch})
 			return c.FinalRank, nil
-		})
+		}
 	}
 
 	err := client.Election(c.Election).Run(context.Background(), candidate, func(ctx context.Context, term *tenure.Term) error {
