@@ -7,7 +7,6 @@ import (
 	"errors"
 	"log/slog"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -27,9 +26,8 @@ var (
 // acquisition is one request for a grant, with all its retries.
 type acquisition struct {
 	session *Session
-	// id is 0 if the acquisition is untracked.
-	id     int64
-	claims []claim
+	id      int64
+	claims  []claim
 	// owner is the owner ID of a lock.
 	owner string
 	// life ends with a LostError, at the latest with the session's.
@@ -58,8 +56,6 @@ type acquisition struct {
 
 	// release gives a valid grant back, and returns true if that has ended the acquisition.
 	release func(interrupts) (bool, error)
-	// streams counts the streams of an untracked acquisition, which could revive it after its end.
-	streams sync.WaitGroup
 
 	// isEnding is guarded by the session's lock.
 	isEnding bool
@@ -76,9 +72,7 @@ type acquisition struct {
 func (s *Session) begin(claims []claim) *acquisition {
 	a := &acquisition{session: s, claims: claims, limit: never, tried: make(chan struct{})}
 	a.life, a.endLife = context.WithCancelCause(s.life)
-	if s.tracks {
-		s.track(a)
-	}
+	s.track(a)
 	return a
 }
 
@@ -122,9 +116,7 @@ func (a *acquisition) accept(token int64) error {
 
 	a.token = token
 	s.floor = max(s.floor, token)
-	if a.id != 0 {
-		s.verify(a)
-	}
+	s.verify(a)
 
 	if s.remaining() == 0 {
 		return context.Cause(s.life)
@@ -223,7 +215,7 @@ func (a *acquisition) startEnding() (isFirst, release bool) {
 // reported.
 func (a *acquisition) endAndWait() error {
 	switch isFirst, release := a.startEnding(); {
-	case release && a.id != 0:
+	case release:
 		// The usual release needs no other goroutine.
 		done, err := a.release(interrupts{session: a.session.life})
 		if done && err == nil {
@@ -234,7 +226,7 @@ func (a *acquisition) endAndWait() error {
 		wasInterrupted := err != nil && a.session.life.Err() != nil
 		go a.giveBack(wasInterrupted, err)
 	case isFirst:
-		go a.giveBack(release, nil)
+		go a.giveBack(false, nil)
 	}
 
 	if !await(a.session.life, a.tried, forever) || a.session.life.Err() != nil {
@@ -249,7 +241,6 @@ func (a *acquisition) endAndWait() error {
 func (a *acquisition) giveBack(release bool, err error) {
 	defer a.finish()
 	client := a.session.client
-	a.streams.Wait()
 
 	done := a.used && a.session.missedDeadline()
 	if !done && release {
@@ -277,18 +268,10 @@ func (a *acquisition) giveBack(release bool, err error) {
 		a.session.countAbandoned(-1)
 		a.session.lock.Unlock()
 	}
-	if a.id == 0 && a.attempts.uncertain {
-		a.leaveAgain()
-	}
 }
 
 // leave ends the acquisition in any state.
-func (a *acquisition) leave() error {
-	if a.id == 0 {
-		return a.leaveUntracked()
-	}
-	return a.session.endTracked(a.id)
-}
+func (a *acquisition) leave() error { return a.session.endTracked(a.id) }
 
 // finish frees the ID and the claims of an acquisition.
 func (a *acquisition) finish() {
@@ -296,10 +279,8 @@ func (a *acquisition) finish() {
 	s.lock.Lock()
 	defer s.lock.Unlock()
 
-	if a.id != 0 {
-		delete(s.tracked, a.id)
-		s.finished = append(s.finished, a.id)
-	}
+	delete(s.tracked, a.id)
+	s.finished = append(s.finished, a.id)
 	for _, claim := range a.claims {
 		if s.claims[claim] == a {
 			delete(s.claims, claim)

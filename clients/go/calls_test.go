@@ -37,17 +37,15 @@ func TestHolderIsNamedByHostAndProcess(t *testing.T) {
 }
 
 func TestWaiterLeavesTheQueueAtItsLimit(t *testing.T) {
-	bothProtocols(t, func(t *testing.T, protocol tenure.Option) {
-		ctx, db := open(t, protocol)
-		held := acquire(t, db.Lock(t.Name()))
-		is(t, db.Lock(t.Name(), tenure.Wait(50*time.Millisecond)).Do(ctx, nothing), tenure.ErrBusy)
-		awaitWaiters(t, db.Lock(t.Name()), 0)
+	ctx, db := open(t)
+	held := acquire(t, db.Lock(t.Name()))
+	is(t, db.Lock(t.Name(), tenure.Wait(50*time.Millisecond)).Do(ctx, nothing), tenure.ErrBusy)
+	awaitWaiters(t, db.Lock(t.Name()), 0)
 
-		patient := background(func() error { return db.Lock(t.Name(), tenure.Wait(math.MaxInt64)).Do(ctx, nothing) })
-		awaitWaiters(t, db.Lock(t.Name()), 1)
-		must(t, held.Release())
-		must(t, next(t, patient))
-	})
+	patient := background(func() error { return db.Lock(t.Name(), tenure.Wait(math.MaxInt64)).Do(ctx, nothing) })
+	awaitWaiters(t, db.Lock(t.Name()), 1)
+	must(t, held.Release())
+	must(t, next(t, patient))
 }
 
 func TestWaitLimitCoversOpeningTheSession(t *testing.T) {
@@ -84,23 +82,21 @@ func awaitCandidates(t *testing.T, election *tenure.Election, count int) {
 }
 
 func TestOneCandidateIDLeadsInTurn(t *testing.T) {
-	bothProtocols(t, func(t *testing.T, protocol tenure.Option) {
-		ctx, db := open(t, protocol)
-		election := db.Election(t.Name())
-		leading, resign := context.WithCancel(ctx)
-		terms, _ := lead(leading, election.WithWait(0), "host")
-		first := next(t, terms)
-		second, _ := lead(ctx, election, "host")
+	ctx, db := open(t)
+	election := db.Election(t.Name())
+	leading, resign := context.WithCancel(ctx)
+	terms, _ := lead(leading, election.WithWait(0), "host")
+	first := next(t, terms)
+	second, _ := lead(ctx, election, "host")
 
-		for _, id := range []string{"host", "other"} {
-			is(t, election.WithWait(50*time.Millisecond).Run(ctx, tenure.Candidate{ID: id}, nothing), tenure.ErrBusy)
-		}
-		awaitCandidates(t, election, 0)
-		must(t, first.Check())
+	for _, id := range []string{"host", "other"} {
+		is(t, election.WithWait(50*time.Millisecond).Run(ctx, tenure.Candidate{ID: id}, nothing), tenure.ErrBusy)
+	}
+	awaitCandidates(t, election, 0)
+	must(t, first.Check())
 
-		resign()
-		equal(t, next(t, second).Epoch(), first.Epoch()+1)
-	})
+	resign()
+	equal(t, next(t, second).Epoch(), first.Epoch()+1)
 }
 
 func TestDurationsAreRoundedUp(t *testing.T) {

@@ -189,14 +189,6 @@ func (e *Election) begin(ctx context.Context, session *Session, id string, giveU
 // awaitTerm waits until a candidate is elected. It calls onQueued whenever the server says that the
 // candidate has to wait.
 func (a *acquisition) awaitTerm(ctx context.Context, in *wire.CampaignRequest, giveUp moment, onQueued func()) (*wire.CampaignEvent_Elected, error) {
-	if a.id == 0 {
-		return a.campaign(ctx, in, giveUp, onQueued)
-	}
-	return a.stand(ctx, in, giveUp, onQueued)
-}
-
-// stand waits until a tracked candidate is elected.
-func (a *acquisition) stand(ctx context.Context, in *wire.CampaignRequest, giveUp moment, onQueued func()) (*wire.CampaignEvent_Elected, error) {
 	for {
 		out := &wire.StandResponse{}
 		err := a.session.request(ctx, call{method: "/tenure.v1.Elections/Stand", in: in, out: out})

@@ -4,6 +4,8 @@ package tenure_test
 
 import (
 	"context"
+	"errors"
+	"fmt"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -68,20 +70,18 @@ func TestKilledSessionIsAcknowledged(t *testing.T) {
 }
 
 func TestCancelledAcquireHoldsNothingIfItArrivesLate(t *testing.T) {
-	bothProtocols(t, func(t *testing.T, protocol tenure.Option) {
-		ctx, cancel := context.WithCancel(t.Context())
-		var late exchange
-		db := connect(t, cluster(t), protocol, tenure.TTL(5*time.Second), interceptFirst("/Acquire", func(call exchange) error {
-			late = call
-			cancel()
-			return errCut
-		}))
-		is(t, db.Lock(t.Name()).Do(ctx, nothing), context.Canceled)
-		must(t, db.Lock(t.Name(), tenure.Wait(0)).Do(t.Context(), nothing))
+	ctx, cancel := context.WithCancel(t.Context())
+	var late exchange
+	db := connect(t, cluster(t), tenure.TTL(5*time.Second), interceptFirst("/Acquire", func(call exchange) error {
+		late = call
+		cancel()
+		return errCut
+	}))
+	is(t, db.Lock(t.Name()).Do(ctx, nothing), context.Canceled)
+	must(t, db.Lock(t.Name(), tenure.Wait(0)).Do(t.Context(), nothing))
 
-		_ = late.send(t.Context())
-		acquire(t, db.Lock(t.Name()))
-	})
+	_ = late.send(t.Context())
+	acquire(t, db.Lock(t.Name()))
 }
 
 func TestWorkDoesNotStartOnAnExpiredGrant(t *testing.T) {
@@ -132,34 +132,30 @@ func TestReportEndsAHangingAcquire(t *testing.T) {
 }
 
 func TestPartialLossFreesTheOtherLocks(t *testing.T) {
-	bothProtocols(t, func(t *testing.T, protocol tenure.Option) {
-		server := tenuretest.New(t)
-		db := connect(t, server.Endpoint(), protocol, tenure.TTL(2*time.Second))
-		released, dropped := acquire(t, db.LockAll([]string{"a", "b"})), acquire(t, db.LockAll([]string{"c", "d"}))
+	server := tenuretest.New(t)
+	db := connect(t, server.Endpoint(), tenure.TTL(2*time.Second))
+	released, dropped := acquire(t, db.LockAll([]string{"a", "b"})), acquire(t, db.LockAll([]string{"c", "d"}))
 
-		server.BreakLock("a", "")
-		server.BreakLock("c", "")
-		next(t, released.Lost())
-		next(t, dropped.Lost())
-		must(t, released.Release())
+	server.BreakLock("a", "")
+	server.BreakLock("c", "")
+	next(t, released.Lost())
+	next(t, dropped.Lost())
+	must(t, released.Release())
 
-		acquire(t, db.Lock("b", tenure.Wait(0)))
-		acquire(t, db.Lock("d"))
-	})
+	acquire(t, db.Lock("b", tenure.Wait(0)))
+	acquire(t, db.Lock("d"))
 }
 
 func TestFailedReleaseIsRetriedAndDoesNotFailTheWork(t *testing.T) {
-	bothProtocols(t, func(t *testing.T, protocol tenure.Option) {
-		var down atomic.Bool
-		db := connect(t, tenuretest.New(t).Endpoint(), protocol, failWhile(&down, ""), tenure.Timeout(time.Second))
+	var down atomic.Bool
+	db := connect(t, tenuretest.New(t).Endpoint(), failWhile(&down, ""), tenure.Timeout(time.Second))
 
-		must(t, db.Lock("job").Do(t.Context(), func(context.Context, *tenure.Locked) error {
-			down.Store(true)
-			return nil
-		}))
-		down.Store(false)
-		acquire(t, db.Lock("job"))
-	})
+	must(t, db.Lock("job").Do(t.Context(), func(context.Context, *tenure.Locked) error {
+		down.Store(true)
+		return nil
+	}))
+	down.Store(false)
+	acquire(t, db.Lock("job"))
 }
 
 func TestFinishedAcquisitionInAReportIsEnded(t *testing.T) {
@@ -185,44 +181,40 @@ func TestRenewalThatCannotVouchLosesTheSession(t *testing.T) {
 	}
 }
 
-func TestSessionStartsTrackingAfterAnUpgradeAndReusesItsSlot(t *testing.T) {
-	var id int64
-	db := connect(t, tenuretest.New(t).Endpoint(), tenure.TTL(3*time.Second), intercept("", func(call exchange) error {
-		err := call.pass()
-		if out, ok := call.out.(*wire.OpenSessionResponse); ok {
-			out.TracksAcquisitions = false
-		}
-		if in, ok := call.in.(*wire.AcquireLockRequest); ok {
-			id = in.GetAcquisitionId()
-		}
-		return err
+func TestSessionReusesItsSlot(t *testing.T) {
+	var ids []int64
+	db := connect(t, tenuretest.New(t).Endpoint(), intercept("/Acquire", func(call exchange) error {
+		ids = append(ids, call.in.(*wire.AcquireLockRequest).GetAcquisitionId())
+		return call.pass()
 	}))
-	earlier := acquire(t, db.Lock("earlier"))
 
-	eventually(t, "a slot is used for the third time", func() bool {
+	for range 3 {
 		must(t, db.Lock("job").Do(t.Context(), nothing))
-		return id%(1<<40) == 3
-	})
-	must(t, earlier.Check())
+	}
+	equal(t, fmt.Sprint(ids), "[1 2 3]")
 }
 
-func TestUntrackedLeaderThatMissedItsEndStops(t *testing.T) {
-	for _, successors := range []int{0, 1} {
-		server := tenuretest.New(t)
-		election := connect(t, server.Endpoint(), untracked, filterStreams(func(message any) bool {
-			return message.(*wire.CampaignEvent).GetEnded() == nil
-		})).Election("e")
-		terms, result := lead(t.Context(), election, "a")
-		next(t, terms)
-		for range successors {
-			lead(t.Context(), election, "b")
-		}
-		awaitCandidates(t, election, successors)
+func TestClusterWithoutTrackedAcquisitionsServesOnlyLeases(t *testing.T) {
+	db := connect(t, tenuretest.New(t).Endpoint(), intercept("Sessions/Open", func(call exchange) error {
+		err := call.pass()
+		call.out.(*wire.OpenSessionResponse).TracksAcquisitions = false
+		return err
+	}))
 
-		server.Depose("e", "")
-		mentions(t, next(t, result), "disconnected")
-		awaitCandidates(t, election, 0)
+	lockErr := db.Lock("job", tenure.Wait(time.Hour)).Do(t.Context(), nothing)
+	termErr := db.Election("e").Run(t.Context(), tenure.Candidate{}, func(context.Context, *tenure.Term) error {
+		return errors.New("elected")
+	})
+	for _, err := range []error{lockErr, termErr} {
+		refused, isRefused := errors.AsType[*tenure.RefusedError](err)
+		equal(t, isRefused, true)
+		equal(t, refused.Reason, "UNTRACKED")
+		mentions(t, err, "upgrade all its members")
 	}
+
+	lease, err := db.Lease(t.Context(), time.Minute)
+	must(t, err)
+	must(t, lease.Check())
 }
 
 func TestSessionThatMissedItsDeadlineIsLeftToExpire(t *testing.T) {

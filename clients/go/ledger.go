@@ -25,9 +25,7 @@ const (
 
 // ledger is the part of a Session that keeps track of acquisitions, under the session's lock.
 type ledger struct {
-	// tracks: the cluster accepts acquisition IDs.
-	tracks bool
-	// tracked has the acquisitions with an ID that are not finished.
+	// tracked has the acquisitions that are not finished.
 	tracked map[int64]*acquisition
 	// finished has the last ID of each free slot.
 	finished []int64
@@ -62,8 +60,8 @@ type endBatch struct {
 // claim names a lock, or an election and a candidate.
 type claim struct{ name, candidate string }
 
-func newLedger(tracks bool) ledger {
-	return ledger{tracks: tracks, tracked: map[int64]*acquisition{}, claims: map[claim]*acquisition{}}
+func newLedger() ledger {
+	return ledger{tracked: map[int64]*acquisition{}, claims: map[claim]*acquisition{}}
 }
 
 // admit waits while many abandoned acquisitions are being ended, as each may block a lock until then.
@@ -260,10 +258,8 @@ func (s *Session) followReports() {
 func (s *Session) request(ctx context.Context, request call) error {
 	request.interrupts.session = s.life
 	request.interrupts.client = s.client.admission(ctx)
-	return s.loseIfGone(ctx, s.do(ctx, request))
-}
+	err := s.do(ctx, request)
 
-func (s *Session) loseIfGone(ctx context.Context, err error) error {
 	// The cause of an ended context may be the loss of an unrelated grant.
 	if lost, ok := errors.AsType[*LostError](err); ok && ctx.Err() == nil {
 		s.lose(lost.Reason)

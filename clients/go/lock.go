@@ -312,9 +312,6 @@ func newLocked(a *acquisition, request *wire.AcquireLockRequest, grants []*wire.
 	var guards []*wire.Guard
 	for _, grant := range grants {
 		guards = append(guards, grant.GetGuard())
-		if a.id == 0 {
-			go a.followLock(grant.GetName(), a.owner)
-		}
 	}
 
 	if len(grants) == 1 {
@@ -329,7 +326,7 @@ func newLocked(a *acquisition, request *wire.AcquireLockRequest, grants []*wire.
 			released := out.GetOutcome() == wire.ReleaseLockResponse_RELEASED
 
 			// No delayed request may still name the owner.
-			if released && a.id != 0 && !a.attempts.uncertain {
+			if released && !a.attempts.uncertain {
 				a.session.spareOwner(a.owner)
 			}
 			return released, err

@@ -151,9 +151,9 @@ func (m *multiplexer) current(connection *grpc.ClientConn, call multiplexedCall)
 		m.stream = nil
 	}
 	if !m.opening && (m.stream == nil || m.stream.sentBytes.Load() >= successorBytes) {
-		// Only servers that track acquisitions have the service.
-		request, hasID := call.in.(interface{ GetAcquisitionId() int64 })
-		if hasID && request.GetAcquisitionId() != 0 && m.retryAt.until() == 0 {
+		// Renewals alone are too rare to need a stream.
+		_, isForLock := call.in.(interface{ GetAcquisitionId() int64 })
+		if isForLock && m.retryAt.until() == 0 {
 			m.opening = true
 			go m.serve(connection, call.clusterID)
 		}

@@ -88,16 +88,13 @@ func TestGrantsShareOneStreamAndPassUnaryInterceptors(t *testing.T) {
 	equal(t, intercepted.Load(), 20)
 }
 
-func TestNoStreamIsOpenedOnRequestOrForOlderClusters(t *testing.T) {
-	server := start(t)
-	for _, option := range []tenure.Option{tenure.UnaryCalls(), untracked} {
-		spy := &streamSpy{}
-		db := connect(t, server.endpoint, option, spy.option())
-		for range 20 {
-			must(t, db.Lock("job").Do(t.Context(), nothing))
-		}
-		equal(t, spy.opened.Load(), 0)
+func TestNoStreamIsOpenedWithUnaryCalls(t *testing.T) {
+	spy := &streamSpy{}
+	db := connect(t, start(t).endpoint, tenure.UnaryCalls(), spy.option())
+	for range 20 {
+		must(t, db.Lock("job").Do(t.Context(), nothing))
 	}
+	equal(t, spy.opened.Load(), 0)
 }
 
 func TestStreamIsReplacedBeforeTheBodyLimitOfAProxy(t *testing.T) {

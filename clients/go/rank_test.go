@@ -136,18 +136,16 @@ func (r *replica) nextWarning(t *testing.T) error {
 }
 
 func TestLiveRankSendsOnlyChanges(t *testing.T) {
-	bothProtocols(t, func(t *testing.T, protocol tenure.Option) {
-		r := standBehindLeader(t, cluster(t), protocol)
-		r.awaitReadings(t, 1)
-		r.set(returns(9000))
-		r.awaitRank(t, 9000, true)
-		r.awaitReadings(t, 1)
-		r.set(declines)
-		r.awaitRank(t, 9000, false)
+	r := standBehindLeader(t, cluster(t))
+	r.awaitReadings(t, 1)
+	r.set(returns(9000))
+	r.awaitRank(t, 9000, true)
+	r.awaitReadings(t, 1)
+	r.set(declines)
+	r.awaitRank(t, 9000, false)
 
-		equal(t, next(t, r.updates), "9000")
-		equal(t, next(t, r.updates), "ineligible")
-	})
+	equal(t, next(t, r.updates), "9000")
+	equal(t, next(t, r.updates), "ineligible")
 }
 
 func TestFailingRankFunctionIsIneligibleAndLoggedOnce(t *testing.T) {

@@ -93,10 +93,14 @@ func (c *Client) openSession() (*Session, error) {
 	if err := c.do(c.admitting, call{method: "/tenure.v1.Sessions/Open", in: in, out: out, trace: &attempts}); err != nil {
 		return nil, err
 	}
+	if !out.GetTracksAcquisitions() {
+		text := "the cluster does not track acquisitions; upgrade all its members"
+		return nil, &RefusedError{Code: codes.FailedPrecondition, Reason: "UNTRACKED", Text: text}
+	}
 
 	// A repeated Open renews the session, so the TTL counts from the last attempt.
 	session := c.newSession(out.GetSession().GetId(), out.GetSession().GetTtl(), attempts)
-	session.ledger = newLedger(out.GetTracksAcquisitions())
+	session.ledger = newLedger()
 	return session, nil
 }
 
@@ -251,12 +255,12 @@ func (s *Session) suspend(before deadline, cause error) {
 // beat sends one renewal and applies its response. Several may be in flight.
 func (s *Session) beat() error {
 	s.lock.Lock()
-	tracks, floor := s.tracks, s.floor
+	floor := s.floor
 	s.lock.Unlock()
 
 	sent := now()
 	started := s.client.pool.watchdog.awake()
-	out, err := s.sendBeat(tracks, floor)
+	out, err := s.sendBeat(floor)
 	roundTrip := s.client.pool.watchdog.awake() - started
 	if refused, ok := errors.AsType[*RefusedError](err); ok {
 		s.lock.Lock()
@@ -277,7 +281,7 @@ func (s *Session) beat() error {
 	return nil
 }
 
-func (s *Session) sendBeat(report bool, floor int64) (*wire.BeatResponse, error) {
+func (s *Session) sendBeat(floor int64) (*wire.BeatResponse, error) {
 	if s.isLease {
 		// On the wire, a stream with one request and one response is a unary call.
 		in, out := &etcd.LeaseKeepAliveRequest{ID: s.id}, &etcd.LeaseKeepAliveResponse{}
@@ -285,7 +289,7 @@ func (s *Session) sendBeat(report bool, floor int64) (*wire.BeatResponse, error)
 		return &wire.BeatResponse{Beats: []*wire.Beat{{Ttl: out.GetTTL()}}}, err
 	}
 
-	in := &wire.BeatRequest{Sessions: []int64{s.id}, Report: report, KnownRevision: max(floor, 1)}
+	in := &wire.BeatRequest{Sessions: []int64{s.id}, Report: true, KnownRevision: max(floor, 1)}
 	out := &wire.BeatResponse{}
 	return out, s.client.try(s.life, call{method: "/tenure.v1.Sessions/Beat", in: in, out: out, cluster: s.cluster}, s.Remaining())
 }
@@ -299,8 +303,8 @@ func (s *Session) confirm(out *wire.BeatResponse, sent moment, roundTrip time.Du
 	switch {
 	case beat.GetTtl() <= 0:
 		s.lose(because(serverEnded, beat.GetEnded().GetReason()))
-	case !s.tracks:
-		s.tracks = out.GetTracksAcquisitions()
+	case s.isLease:
+		// A plain lease has no acquisitions to report.
 	case beat.GetReport() == nil:
 		return errors.New("the response to a renewal has no report")
 	case beat.GetReport().GetRevision() < floor:

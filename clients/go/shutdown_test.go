@@ -40,35 +40,33 @@ func awaitInstances(t *testing.T, instances *tenure.Resolver, count int) {
 }
 
 func TestShutdownLeavesAJobAllThatItNeeds(t *testing.T) {
-	bothProtocols(t, func(t *testing.T, protocol tenure.Option) {
-		endpoint := tenuretest.New(t).Endpoint()
-		db, other := connect(t, endpoint, protocol), connect(t, endpoint)
-		busy := acquire(t, other.Lock("busy"))
+	endpoint := tenuretest.New(t).Endpoint()
+	db, other := connect(t, endpoint), connect(t, endpoint)
+	busy := acquire(t, other.Lock("busy"))
 
-		var shutdown <-chan error
-		_, _, err := db.Lock("job").DoOnce(t.Context(), hourly, func(ctx context.Context, held *tenure.Locked, _ tenure.Run) error {
-			waiting := background(func() error { return db.Lock("busy").Do(ctx, nothing) })
-			awaitWaiters(t, other.Lock("busy"), 1)
-			_, shutdown = beginShutdown(t, db)
+	var shutdown <-chan error
+	_, _, err := db.Lock("job").DoOnce(t.Context(), hourly, func(ctx context.Context, held *tenure.Locked, _ tenure.Run) error {
+		waiting := background(func() error { return db.Lock("busy").Do(ctx, nothing) })
+		awaitWaiters(t, other.Lock("busy"), 1)
+		_, shutdown = beginShutdown(t, db)
 
-			must(t, busy.Release())
-			must(t, next(t, waiting))
-			must(t, db.Lock("inner").Do(t.Context(), nothing))
-			must(t, acquire(t, db.Lock("handle")).Release())
-			_, err := held.KV().PutFor(ctx, "key", "", time.Minute)
-			must(t, err)
-
-			instances := resolve(t, db, "web")
-			_, err = other.Register(ctx, tenure.Instance{Service: "web"})
-			must(t, err)
-			awaitInstances(t, instances, 1)
-			return errors.Join(held.Check(), ctx.Err())
-		})
-
+		must(t, busy.Release())
+		must(t, next(t, waiting))
+		must(t, db.Lock("inner").Do(t.Context(), nothing))
+		must(t, acquire(t, db.Lock("handle")).Release())
+		_, err := held.KV().PutFor(ctx, "key", "", time.Minute)
 		must(t, err)
-		must(t, next(t, shutdown))
-		equal(t, lastRun(t, other.Lock("job")).State, tenure.RunSucceeded)
+
+		instances := resolve(t, db, "web")
+		_, err = other.Register(ctx, tenure.Instance{Service: "web"})
+		must(t, err)
+		awaitInstances(t, instances, 1)
+		return errors.Join(held.Check(), ctx.Err())
 	})
+
+	must(t, err)
+	must(t, next(t, shutdown))
+	equal(t, lastRun(t, other.Lock("job")).State, tenure.RunSucceeded)
 }
 
 func TestShutdownFailsAJobThatOutlastsTheGracePeriod(t *testing.T) {
@@ -96,36 +94,34 @@ func TestShutdownFailsAJobThatOutlastsTheGracePeriod(t *testing.T) {
 }
 
 func TestShutdownStartsNothingNew(t *testing.T) {
-	bothProtocols(t, func(t *testing.T, protocol tenure.Option) {
-		ctx, endpoint := t.Context(), tenuretest.New(t).Endpoint()
-		db, other := connect(t, endpoint, protocol), connect(t, endpoint)
-		held := acquire(t, db.Lock("job"))
-		waiting := background(func() error { return db.Lock("job").Do(ctx, nothing) })
-		awaitWaiters(t, other.Lock("job"), 1)
+	ctx, endpoint := t.Context(), tenuretest.New(t).Endpoint()
+	db, other := connect(t, endpoint), connect(t, endpoint)
+	held := acquire(t, db.Lock("job"))
+	waiting := background(func() error { return db.Lock("job").Do(ctx, nothing) })
+	awaitWaiters(t, other.Lock("job"), 1)
 
-		terms, _ := lead(ctx, other.Election("e"), "leader")
-		next(t, terms)
-		_, standing := lead(ctx, db.Election("e"), "candidate")
-		hasCandidates := func() bool {
-			candidates, err := other.Election("e").Candidates(ctx)
-			must(t, err)
-			return len(candidates) > 0
-		}
-		eventually(t, "the candidate stands", hasCandidates)
+	terms, _ := lead(ctx, other.Election("e"), "leader")
+	next(t, terms)
+	_, standing := lead(ctx, db.Election("e"), "candidate")
+	hasCandidates := func() bool {
+		candidates, err := other.Election("e").Candidates(ctx)
+		must(t, err)
+		return len(candidates) > 0
+	}
+	eventually(t, "the candidate stands", hasCandidates)
 
-		_, shutdown := beginShutdown(t, db)
+	_, shutdown := beginShutdown(t, db)
 
-		_, leasing := db.Lease(ctx, time.Hour)
-		_, registering := db.Register(ctx, tenure.Instance{Service: "web"})
-		locking, running := db.Lock("new").Do(ctx, nothing), db.Election("new").Run(ctx, tenure.Candidate{}, nothing)
-		for _, err := range []error{next(t, waiting), next(t, standing), leasing, registering, locking, running} {
-			is(t, err, tenure.ErrClosed)
-		}
-		awaitWaiters(t, other.Lock("job"), 0)
-		eventually(t, "the candidate has left", func() bool { return !hasCandidates() })
+	_, leasing := db.Lease(ctx, time.Hour)
+	_, registering := db.Register(ctx, tenure.Instance{Service: "web"})
+	locking, running := db.Lock("new").Do(ctx, nothing), db.Election("new").Run(ctx, tenure.Candidate{}, nothing)
+	for _, err := range []error{next(t, waiting), next(t, standing), leasing, registering, locking, running} {
+		is(t, err, tenure.ErrClosed)
+	}
+	awaitWaiters(t, other.Lock("job"), 0)
+	eventually(t, "the candidate has left", func() bool { return !hasCandidates() })
 
-		must(t, errors.Join(held.Check(), held.Release(), next(t, shutdown)))
-	})
+	must(t, errors.Join(held.Check(), held.Release(), next(t, shutdown)))
 }
 
 func TestShutdownAsksLeadersToStopAtOnce(t *testing.T) {

@@ -18,7 +18,6 @@ import (
 	"google.golang.org/grpc/status"
 
 	tenure "example.org/tenure.git/clients/go"
-	wire "example.org/tenure.git/clients/go/internal/wire/tenure"
 	"example.org/tenure.git/clients/go/tenuretest"
 )
 
@@ -238,21 +237,3 @@ func refuseStreams(suffix string) tenure.Option {
 }
 
 var silentStreams = filterStreams(func(any) bool { return false })
-
-// untracked makes the cluster look like one below feature level 5.
-var untracked = intercept("", func(call exchange) error {
-	err := call.pass()
-	switch out := call.out.(type) {
-	case *wire.OpenSessionResponse:
-		out.TracksAcquisitions = false
-	case *wire.BeatResponse:
-		out.TracksAcquisitions = false
-	}
-	return err
-})
-
-// bothProtocols runs a test with tracked and with untracked acquisitions.
-func bothProtocols(t *testing.T, test func(*testing.T, tenure.Option)) {
-	t.Run("tracked", func(t *testing.T) { test(t, tenure.Dialing()) })
-	t.Run("untracked", func(t *testing.T) { test(t, untracked) })
-}

@@ -61,7 +61,6 @@ func (s *Server) report(id int64) *wire.SessionReport {
 	for id, revocation := range s.sessions[id].revoked {
 		entries[id] = &wire.Acquisition{Id: id, State: wire.Acquisition_REVOKED, Revocation: revocation}
 	}
-	delete(entries, 0)
 
 	report := &wire.SessionReport{Revision: s.revision}
 	for _, id := range slices.Sorted(maps.Keys(entries)) {
@@ -92,7 +91,7 @@ func (s *Server) followSession(ctx context.Context, in *wire.FollowSessionReques
 func (s *Server) endAcquisitions(in *wire.EndAcquisitionsRequest) (proto.Message, error) {
 	for place, q := range s.placesOf(in.GetSession()) {
 		if slices.Contains(in.GetAcquisitionIds(), place.acquisition) {
-			s.end(q, place, "it was released")
+			s.end(q, place)
 		}
 	}
 	if session := s.sessions[in.GetSession()]; session != nil {
@@ -124,7 +123,7 @@ func (s *Server) revokeAll(queues map[string]*queue, revocation *wire.Revocation
 	q := s.queue(queues, revocation.GetName())
 	for _, holder := range slices.Clone(q.holders) {
 		s.sessions[holder.session].revoked[holder.acquisition] = revocation
-		s.end(q, holder, revocation.GetReason())
+		s.end(q, holder)
 		reports.Deliver(holder.session, s.report(holder.session))
 	}
 	s.serve()

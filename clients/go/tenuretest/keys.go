@@ -254,7 +254,7 @@ func (s *Server) endSession(id int64) {
 		return
 	}
 	for place, q := range s.placesOf(id) {
-		s.end(q, place, "the session ended")
+		s.end(q, place)
 	}
 	delete(s.sessions, id)
 	s.apply(func(revision int64) {

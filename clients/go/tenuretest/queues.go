@@ -30,7 +30,6 @@ type place struct {
 	epoch    int64
 	value    string
 	hasEnded bool
-	why      string
 
 	acquisition int64
 	labels      map[string]string
@@ -73,7 +72,7 @@ func (s *Server) stand(q *queue, wanted *place) (*place, error) {
 	if session == nil {
 		return nil, errSessionGone
 	}
-	if wanted.acquisition != 0 && session.ended[wanted.acquisition] {
+	if session.ended[wanted.acquisition] {
 		return nil, errAcquisitionEnded
 	}
 
@@ -87,8 +86,8 @@ func (s *Server) stand(q *queue, wanted *place) (*place, error) {
 	return wanted, nil
 }
 
-func (s *Server) end(q *queue, ended *place, why string) {
-	ended.hasEnded, ended.why = true, why
+func (s *Server) end(q *queue, ended *place) {
+	ended.hasEnded = true
 	s.sessions[ended.session].ended[ended.acquisition] = true
 	is := func(place *place) bool { return place == ended }
 	q.holders, q.waiting = slices.DeleteFunc(q.holders, is), slices.DeleteFunc(q.waiting, is)
@@ -214,7 +213,7 @@ func (s *Server) acquired(places []*place, keepPlace bool) (*wire.AcquireLockRes
 			out.Outcome = wire.AcquireLockResponse_QUEUED
 		default:
 			out.Outcome = wire.AcquireLockResponse_BUSY
-			s.end(s.locks[name], one, "it did not wait")
+			s.end(s.locks[name], one)
 		}
 		if out.GetObstacle().GetHolderCount() == 0 {
 			out.Obstacle = s.summary(name)
@@ -257,53 +256,20 @@ func (s *Server) release(in *wire.ReleaseLockRequest) (proto.Message, error) {
 	q := s.queue(s.locks, in.GetName())
 	for _, holder := range slices.Clone(q.holders) {
 		if holder.token == in.GetToken() && holder.owner == in.GetOwnerId() {
-			s.end(q, holder, "it was released")
+			s.end(q, holder)
 		}
 	}
 	s.serve()
 	return &wire.ReleaseLockResponse{Outcome: wire.ReleaseLockResponse_RELEASED}, nil
 }
 
-func (s *Server) leave(in *wire.LeaveLockRequest) (proto.Message, error) {
-	for _, name := range in.GetNames() {
-		q := s.queue(s.locks, name)
-		for _, place := range q.all() {
-			if place.session == in.GetSessionId() && place.owner == in.GetOwnerId() {
-				s.end(q, place, "it was released")
-			}
-		}
-	}
-	s.serve()
-	return &wire.LeaveLockResponse{Left: true}, nil
-}
-
-func (s *Server) follow(ctx context.Context, in *wire.FollowLockRequest, send func(proto.Message) error) error {
-	var followed *place
-	s.lock.Lock()
-	q := s.queue(s.locks, in.GetName())
-	for _, place := range slices.Concat(q.past, q.all()) {
-		if place.session == in.GetSessionId() && place.owner == in.GetOwnerId() {
-			followed = place
-		}
-	}
-	s.lock.Unlock()
-	if followed == nil || !s.until(ctx, nil, func() bool { return followed.hasEnded }) {
-		return nil
-	}
-	ended := &wire.LockEvent_Ended{How: wire.LockEvent_BROKEN, Reason: followed.why}
-	return send(&wire.LockEvent{Event: &wire.LockEvent_Ended_{Ended: ended}})
-}
-
-func (s *Server) candidate(in *wire.CampaignRequest) (*place, error) {
-	defer s.serve()
-	return s.stand(s.queue(s.elections, in.GetName()), &place{
+func (s *Server) standOnce(in *wire.CampaignRequest) (proto.Message, error) {
+	candidate, err := s.stand(s.queue(s.elections, in.GetName()), &place{
 		session: in.GetSessionId(), owner: in.GetCandidateId(), campaign: in,
 		acquisition: in.GetAcquisitionId(), group: map[*queue]*place{},
 	})
-}
+	s.serve()
 
-func (s *Server) standOnce(in *wire.CampaignRequest) (proto.Message, error) {
-	candidate, err := s.candidate(in)
 	if err != nil || candidate.token == 0 {
 		return &wire.StandResponse{Outcome: wire.StandResponse_QUEUED}, err
 	}
@@ -322,33 +288,6 @@ func (s *Server) updateCandidate(in *wire.UpdateCandidateRequest) (proto.Message
 		}
 	}
 	return &wire.UpdateCandidateResponse{Outcome: wire.UpdateCandidateResponse_NOT_STANDING}, nil
-}
-
-func (s *Server) campaign(ctx context.Context, in *wire.CampaignRequest, send func(proto.Message) error) error {
-	s.lock.Lock()
-	candidate, err := s.candidate(in)
-	waits := err == nil && candidate.token == 0
-	s.lock.Unlock()
-	if waits {
-		err = send(&wire.CampaignEvent{Event: &wire.CampaignEvent_Waiting_{Waiting: &wire.CampaignEvent_Waiting{}}})
-	}
-	if err != nil {
-		return err
-	}
-	if !s.until(ctx, nil, func() bool { return candidate.token != 0 || candidate.hasEnded }) {
-		return nil
-	}
-	if candidate.token != 0 {
-		elected := &wire.CampaignEvent_Elected{Epoch: candidate.epoch, Token: candidate.token, Guard: candidate.guard()}
-		if err := send(&wire.CampaignEvent{Event: &wire.CampaignEvent_Elected_{Elected: elected}}); err != nil {
-			return err
-		}
-	}
-	if !s.until(ctx, nil, func() bool { return candidate.hasEnded }) {
-		return nil
-	}
-	ended := &wire.CampaignEvent_Ended{Reason: wire.CampaignEvent_Ended_TERM_ENDED, Note: candidate.why}
-	return send(&wire.CampaignEvent{Event: &wire.CampaignEvent_Ended_{Ended: ended}})
 }
 
 func (p *place) term() *wire.ElectionTerm {
@@ -438,20 +377,9 @@ func (s *Server) resign(in *wire.ElectionResignRequest) (proto.Message, error) {
 	q := s.queue(s.elections, in.GetName())
 	for _, leader := range slices.Clone(q.holders) {
 		if leader.token == in.GetToken() {
-			s.end(q, leader, "it resigned")
+			s.end(q, leader)
 		}
 	}
 	s.serve()
 	return &wire.ElectionResignResponse{Outcome: wire.ElectionResignResponse_RESIGNED}, nil
-}
-
-func (s *Server) withdraw(in *wire.WithdrawRequest) (proto.Message, error) {
-	q := s.queue(s.elections, in.GetName())
-	for _, place := range q.all() {
-		if place.session == in.GetSessionId() && place.owner == in.GetCandidateId() {
-			s.end(q, place, "it was withdrawn")
-		}
-	}
-	s.serve()
-	return &wire.WithdrawResponse{}, nil
 }
