@@ -1,7 +1,6 @@
 """The types that applications pass and receive."""
 
 import asyncio
-import pickle
 import time
 from datetime import timedelta
 
@@ -71,10 +70,3 @@ def test_run_pauses_after_a_term_that_ended_at_once(server, fake, monkeypatch, i
     with pytest.raises(ZeroDivisionError):
         asyncio.run(election.run(lead)) if is_async else election.run(lead)
     assert starts[1] - starts[0] > 0.25
-
-
-def test_pickles_name_classes_as_earlier_releases_do():
-    released = b"ctenure._kv\nPut\np0\n."
-
-    assert pickle.loads(released) is tenure.Put
-    assert pickle.dumps(tenure.Put, protocol=0) == released

@@ -9,7 +9,6 @@
 `tenure.aio` has the same for asyncio.
 """
 
-from . import _pickles
 from ._blocking import Client, Lease, Registered, Resolver
 from ._blocking_grants import Candidacy, Election, Held, Lock, Locked, Term, current
 from ._blocking_kv import Feed, Kv
@@ -81,5 +80,3 @@ __all__ = [
     "Untrusted",
     "current",
 ]
-
-_pickles.keep_module_names()

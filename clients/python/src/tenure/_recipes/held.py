@@ -85,9 +85,6 @@ class Held:
             raise cancellation from thread.exception()
         return thread.result()
 
-    def let_go(self) -> None:
-        """Deprecated and unnecessary: a grant stops following its session when it ends."""
-
 
 #: The blocks around the running code, outermost first. Tasks and timers keep copies of a context, so it
 #: contains only keys of `_active`, which keep nothing alive.
