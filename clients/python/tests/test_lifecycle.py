@@ -249,6 +249,22 @@ def test_a_drained_instance_receives_no_traffic(either, name):
         eventually(lambda: resolver.all)
 
 
+def test_a_cluster_without_tracked_acquisitions_serves_only_leases():
+    class UntrackedServer(FakeServer):
+        async def _v1_sessions_open(self, request):
+            return {"session": (await super()._v1_sessions_open(request))["session"]}
+
+    with UntrackedServer() as server, Client(server.endpoint) as db:
+        for request in (db.lock("job", wait=PATIENCE).acquire, lambda: db.election("e").run(pytest.fail)):
+            with pytest.raises(Refused, match="upgrade all its members") as refusal:
+                request()
+            assert refusal.value.reason == "UNTRACKED"
+
+        with db.lease(ttl=60) as lease:
+            db.kv.put("key", "value", lease=lease.id)
+            assert db.kv.get("key").lease == lease.id
+
+
 def test_a_replaced_instance_cannot_drain_its_successor(db, name):
     with db.register(name, id="a", port=1) as first, db.register(name, id="a", port=2, takeover=True):
         with pytest.raises(Refused, match="taken over"):

@@ -34,8 +34,6 @@ _CALLS_MAX = 32
 #: Calls that give something up. They have as many slots of their own, so that no other call delays them.
 _RELEASES = {
     "/v1/elections/resign",
-    "/v1/elections/withdraw",
-    "/v1/locks/leave",
     "/v1/locks/release",
     "/v1/registry/deregister",
     "/v1/sessions/close",

@@ -34,8 +34,6 @@ from .session import CLOSED
 
 #: Seconds after which a waiter repeats its request even if no report calls for it.
 _REPEAT_AFTER = 30.0
-#: Seconds after which an untracked request with an unknown outcome is ended a second time.
-_LATE_REQUEST = 1.0
 #: Seconds that the cluster gets to respond after a wait limit. Shorter limits count as this long, so
 #: that they allow for passing a frozen member.
 _OVERRUN = 2.0
@@ -57,7 +55,6 @@ class Acquisition(abc.ABC):
         self.cluster = session.cluster
         #: For messages, such as `lock jobs/nightly`.
         self.subject = subject
-        #: 0 if the acquisition is untracked.
         self.id = session.add(self)
         self.grants: list[Message] = []
         self.token = 0
@@ -115,10 +112,6 @@ class Acquisition(abc.ABC):
     @abc.abstractmethod
     async def _release(self) -> bool:
         """Release the grant by its token. Return whether that ended the acquisition."""
-
-    @abc.abstractmethod
-    async def _leave(self) -> None:
-        """End an untracked acquisition in any state."""
 
     @property
     def is_running(self) -> bool:
@@ -203,7 +196,7 @@ class Acquisition(abc.ABC):
 
     def apply_report(self) -> None:
         """React to the session's newest report."""
-        if not self.id or self.token > self.session.report_revision:
+        if self.token > self.session.report_revision:
             return
 
         entry = self.session.report.get(self.id, {})
@@ -220,7 +213,12 @@ class Acquisition(abc.ABC):
 
     def apply_revocation(self, revocation: Message) -> None:
         """Mark the grant as lost. Safe to call from any thread."""
-        self._revoke(describe_end("the grant was revoked", revocation))
+        self._is_revoked = True
+        if not self.loss.reason:
+            reason = describe_end("the grant was revoked", revocation)
+            self.loss.set(reason)
+            log.warning("%s with token %d is lost: %s", self.subject, self.token, reason)
+            schedule(self.cluster.loop, self._watch_if_forgotten)
 
     def listen(self, callback: Callable[[str], object]) -> None:
         """Call `callback` for each request to release or hand over, including a pending one."""
@@ -301,20 +299,13 @@ class Acquisition(abc.ABC):
                 return
             except Error as error:
                 log.warning("cannot release %s yet: %s", self.subject, error)
-                is_final = isinstance(error, Refused) and (self.id or not self.token)
+                is_final = isinstance(error, Refused)
                 if is_final or self.cluster.is_closed or not self.session.remaining_at_server:
                     return
             await asyncio.sleep(backoff.pause())
 
     async def _end_in_any_state(self) -> None:
-        if self.id:
-            await self.session.end_acquisitions(self.cluster, [self.id])
-            return
-
-        await self._leave()
-        if self._unanswered:
-            await asyncio.sleep(_LATE_REQUEST)
-            await self._leave()
+        await self.session.end_acquisitions(self.cluster, [self.id])
 
     async def call(self, path: str, request: Message) -> Message:
         """Send a request that names this acquisition. No cluster with another ID receives it."""
@@ -326,8 +317,7 @@ class Acquisition(abc.ABC):
         self.check()
         self._left_nothing = False
         self._news = Latch()
-        if self.id:
-            request = {**request, "acquisition_id": self.id}
+        request = {**request, "acquisition_id": self.id}
 
         try:
             response = await self.cluster.call(path, request, wait=wait, sent=self._unanswered)
@@ -361,13 +351,6 @@ class Acquisition(abc.ABC):
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         """Run `work` until the acquisition ends."""
         self._tasks.append(self.cluster.spawn(work))
-
-    def _revoke(self, reason: str) -> None:
-        self._is_revoked = True
-        if not self.loss.reason:
-            self.loss.set(reason)
-            log.warning("%s with token %d is lost: %s", self.subject, self.token, reason)
-            schedule(self.cluster.loop, self._watch_if_forgotten)
 
     def _watch_if_forgotten(self) -> None:
         if not self.stopped.reason and not self.cluster.is_closed:

@@ -21,13 +21,14 @@ from .._callbacks import log
 from .._connection.cluster import Cluster
 from .._connection.responses import Fault, Message
 from .._latch import Interrupted, Latch, ignore_error, schedule, unless, wait_any
-from ..errors import Error, Lost, Unavailable
+from ..errors import Error, Lost, Refused, Unavailable
 from .deadline import Deadline
 from .session import CLOSED, Session
 
 if TYPE_CHECKING:
     from .acquisition import Acquisition
 
+_FAILED_PRECONDITION = 9
 _SEQUENCE_BITS = 40
 _LABELS_MAX = 32
 _LABEL_BYTES_MAX = 256
@@ -76,13 +77,12 @@ class HolderSession(Session):
         self._watched_at = _clock.now()
         #: The last deadline that `_renew_directly` has tried to extend.
         self._tried_directly: Deadline | None = None
-        self._is_tracked = False
         self._slots = 0
         self._finished: list[int] = []
         self._to_end: set[int] = set()
         self._ending: asyncio.Task[None] | None = None
         self._sweeping: asyncio.Task[None] | None = None
-        self._negotiate(opened)
+        self._tasks.append(cluster.spawn(self._follow()))
         self._tasks[0].add_done_callback(self._resume_renewals)
 
     @staticmethod
@@ -91,6 +91,10 @@ class HolderSession(Session):
         request = {"ttl": ttl, "labels": with_identity({}), "client_key": secrets.token_hex(16)}
         sent: list[float] = []
         opened = await cluster.call("/v1/sessions/open", request, sent=sent)
+        if not opened.get("tracks_acquisitions"):
+            text = "the cluster does not track acquisitions; upgrade all its members"
+            raise Refused(text, _FAILED_PRECONDITION, "UNTRACKED")
+
         # A repeated request renews the session, so the last attempt counts.
         return HolderSession(cluster, opened, sent[-1], on_change)
 
@@ -119,10 +123,8 @@ class HolderSession(Session):
                 raise Unavailable("the cluster has not yet ended the cancelled requests of this client")
 
     def add(self, acquisition: Acquisition) -> int:
-        """Return the id for a new acquisition, or 0 if the cluster does not track acquisitions."""
+        """Return the id for a new acquisition."""
         self.acquisitions.add(acquisition)
-        if not self._is_tracked:
-            return 0
         if self._finished:
             return self._finished.pop() + 1
         self._slots += 1
@@ -136,13 +138,12 @@ class HolderSession(Session):
         if len(self.abandoned) < ABANDONED_MAX:
             self._has_room.set("there is room")
 
-        if acquisition.id:
-            self._finished.append(acquisition.id)
+        self._finished.append(acquisition.id)
         if self.loss.reason and not self.acquisitions:
             self._on_change()
 
     async def end_acquisitions(self, cluster: Cluster, ids: list[int]) -> None:
-        """End tracked acquisitions, whatever their state.
+        """End acquisitions, whatever their state.
 
         Concurrent callers share one call, as the server reads the whole session for each.
         """
@@ -230,11 +231,6 @@ class HolderSession(Session):
         self.is_suspended = error is not None
         self._on_change()
 
-    def _negotiate(self, response: Message) -> None:
-        if response.get("tracks_acquisitions") and not self._is_tracked:
-            self._is_tracked = True
-            self._tasks.append(self.cluster.spawn(self._follow()))
-
     def _watch_deadline(self) -> None:
         step = _clock.now() - self._watched_at
         is_blocked = step > _clock.TICK + _BLOCKED_MIN and _loop.can_run()
@@ -297,16 +293,14 @@ class HolderSession(Session):
         if ttl <= 0:
             raise Lost(describe_end("the server ended it", beat.get("ended", {})))
 
-        if self._is_tracked:
-            if "report" not in beat:
-                raise Fault("the renewal contains no report", True)
-            if int(beat["report"].get("revision", 0)) < known:
-                raise Lost("the cluster has lost history, for example in a restore")
-            self._apply(beat["report"])
-            if self._sweeping is None or self._sweeping.done():
-                self._sweeping = self.cluster.spawn(self._sweep())
+        if "report" not in beat:
+            raise Fault("the renewal contains no report", True)
+        if int(beat["report"].get("revision", 0)) < known:
+            raise Lost("the cluster has lost history, for example in a restore")
 
-        self._negotiate(response)
+        self._apply(beat["report"])
+        if self._sweeping is None or self._sweeping.done():
+            self._sweeping = self.cluster.spawn(self._sweep())
         return ttl
 
     def _apply(self, report: Message) -> None:

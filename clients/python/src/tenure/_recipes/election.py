@@ -19,7 +19,7 @@ from .._connection.backoff import Backoff
 from .._connection.hints import is_denial
 from .._connection.responses import Message
 from .._holder.acquisition import Acquisition, acquire
-from .._holder.holder import HolderSession, describe_end, with_identity
+from .._holder.holder import HolderSession, with_identity
 from .._holder.scope import Scope, Scopes
 from .._latch import Latch, wait_any
 from .._warnings import warn
@@ -384,8 +384,6 @@ class _Campaign(Acquisition):
         self._live_rank = live_rank
         #: Set once the server has confirmed the candidacy.
         self._entered = Latch()
-        #: Untracked only: the term that the stream has announced.
-        self._elected: Message = {}
 
         unsubscribe = election._stopped.on_set(self.loss.set)
         self.stopped.on_set(lambda _: unsubscribe())
@@ -448,12 +446,9 @@ class _Campaign(Acquisition):
                 text = f"{self.name}: not elected in time" + (f"; {leader.id} leads" if leader.id else "")
                 raise Busy(text, name=self.name, leader=leader if leader.id else None)
 
-            if not self.id:
-                if await self._campaign(give_up, is_leading):
-                    return [self._elected]
-            elif is_leading:
+            if is_leading:
                 return [{**response["term"], "guard": response["guard"]}]
-            elif term := await self._wait_for_report(give_up):
+            if term := await self._wait_for_report(give_up):
                 return [term]
 
     async def _take_turn(self, give_up: float) -> None:
@@ -466,44 +461,6 @@ class _Campaign(Acquisition):
                 text = f"{self.name}: this client already has a candidate with the ID {self._key[1]}"
                 raise Busy(text, name=self.name)
         self.ended.on_set(lambda _: candidacies.pop(self._key))
-
-    async def _campaign(self, give_up: float, is_leading: bool) -> bool:
-        """Wait for the stream of an untracked candidate to announce its term.
-
-        Opening the stream creates the candidacy, so it must be open before the term can be resigned.
-        """
-        if not self._tasks:
-            self._spawn(self._follow())
-        if not self._elected:
-            least = self.cluster.options.timeout if is_leading else 0
-            await wait_any(self._news, timeout=max(give_up - _clock.now(), least))
-        if is_leading and not self._elected:
-            raise Unavailable(f"{self.name}: the campaign stream is silent; a proxy may be buffering it")
-        return bool(self._elected)
-
-    async def _follow(self) -> None:
-        self._unanswered.append(_clock.now())
-        try:
-            async with self.cluster.stream("/v1/elections/campaign", self._request) as events:
-                async for event in events:
-                    if event:
-                        self._unanswered.clear()
-                    if "elected" in event and not self._elected:
-                        self._elected = event["elected"]
-                        self._news.set("elected")
-
-                    is_other = event.get("elected", self._elected).get("token") != self._elected.get("token")
-                    if "ended" in event or is_other or (self._elected and "waiting" in event):
-                        ended = event.get("ended", {})
-                        end = {
-                            "how": ended.get("end") or ended.get("reason"),
-                            "reason": ended.get("note", ""),
-                        }
-                        return self._revoke(describe_end("the term ended", end))
-                    if "handover_requested" in event or "handover_ended" in event:
-                        self._announce(event.get("handover_requested"), "to_candidate_id")
-        except Error as error:
-            self._revoke(str(error))
 
     async def _release(self) -> bool:
         request = {"name": self.name, "token": self.token}
@@ -518,6 +475,3 @@ class _Campaign(Acquisition):
             with contextlib.suppress(Refused):
                 await self._release()
         await super()._end_in_any_state()
-
-    async def _leave(self) -> None:
-        await self.call("/v1/elections/withdraw", self._identity)

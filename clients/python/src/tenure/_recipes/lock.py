@@ -18,9 +18,9 @@ from .._clock import Duration
 from .._connection.options import ATTEMPT_TIMEOUT
 from .._connection.responses import Message
 from .._holder.acquisition import HELD_TOO_LONG, STOP_GRACE, Acquisition, acquire
-from .._holder.holder import HolderSession, close_grace, describe_end, with_identity
+from .._holder.holder import HolderSession, close_grace, with_identity
 from .._holder.scope import Scopes
-from .._latch import Latch, wait_any
+from .._latch import wait_any
 from ..errors import Busy, Deadlock, Error, Lost, OutcomeUnknown, Unavailable
 from .held import Held, Holding, enclosing, refusal_for
 from .lock_info import LockInfo, busy, inspect_request, lock_info
@@ -31,10 +31,6 @@ from .once_record import Run
 _FIRST_WAIT = 1.0
 #: Maximum number of such requests per session. Other waiters need no connection at all.
 _WAITING_CALLS_MAX = 8
-#: Seconds that each request of an untracked waiter waits at the server.
-_UNTRACKED_WAIT = 5.0
-#: An untracked holder learns of a revocation from a stream. Most locks are released before it opens.
-_FOLLOW_AFTER = 1.0
 
 Names = Union[str, Sequence[str]]
 _Value = TypeVar("_Value")
@@ -240,7 +236,6 @@ class _LockAcquisition(Acquisition):
         self._lock: Lock = lock
         self._owner: str = secrets.token_hex(8)
         self._identity = {"session_id": session.id, "owner_id": self._owner}
-        self._has_listener = Latch()
         #: Owner IDs of the enclosing blocks that hold one of these names.
         self._outer_owners = {
             outer._owner
@@ -261,7 +256,7 @@ class _LockAcquisition(Acquisition):
             "labels": with_identity(self._lock._labels),
             "keep_place": queues,
             "has_deadline": math.isfinite(give_up),
-            "notify": queues and bool(self.id),
+            "notify": queues,
         }
         if self._lock._delay is not None:
             request["delay_s"] = self._lock._delay
@@ -285,9 +280,9 @@ class _LockAcquisition(Acquisition):
 
             if self._outer_owners:
                 await self._refuse_deadlock()
-            if self.id and (grant := await self._wait_for_report(give_up)) and len(self._lock.names) == 1:
+            if (grant := await self._wait_for_report(give_up)) and len(self._lock.names) == 1:
                 return [{**grant, "name": self._lock.names[0]}]
-            wait = 0.0 if self.id else _UNTRACKED_WAIT
+            wait = 0.0
 
     async def _wait_for_predecessors(self) -> None:
         """Keep an interrupted request or release of this client from making the lock look busy."""
@@ -321,13 +316,6 @@ class _LockAcquisition(Acquisition):
         if self._lock._hold_at_most is not None:
             self.limit = _clock.now() + self._lock._hold_at_most
             self._spawn(self._enforce_limit())
-        if not self.id:
-            for name in self._lock.names:
-                self._spawn(self._follow(name))
-
-    def listen(self, callback: Callable[[str], object]) -> None:
-        super().listen(callback)
-        self._has_listener.set("listening")
 
     async def _enforce_limit(self) -> None:
         await _clock.sleep_until(self.limit)
@@ -355,19 +343,3 @@ class _LockAcquisition(Acquisition):
         grant = {"name": self._lock.names[0], "token": self.token, "acquisition_id": self.id}
         response = await self.call("/v1/locks/release", {**self._identity, **grant})
         return response.get("outcome") == "RELEASED"
-
-    async def _leave(self) -> None:
-        await self.call("/v1/locks/leave", {**self._identity, "names": self._lock.names})
-
-    async def _follow(self, name: str) -> None:
-        await wait_any(self._has_listener, timeout=_FOLLOW_AFTER)
-        try:
-            async with self.cluster.stream("/v1/locks/follow", {**self._identity, "name": name}) as events:
-                async for event in events:
-                    token = int(event.get("granted", {}).get("token", self.token))
-                    if "ended" in event or "queued" in event or token != self.token:
-                        return self._revoke(describe_end("the grant has ended", event.get("ended", {})))
-                    if "release_requested" in event:
-                        self._announce(event["release_requested"], "reason")
-        except Error as error:
-            self._revoke(str(error))
