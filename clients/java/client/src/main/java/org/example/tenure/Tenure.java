@@ -140,14 +140,9 @@ public final class Tenure implements AutoCloseable {
    * gets the grace period, and is then asked to stop. Locks and calls are served until the client
    * is closed, but a wait ends if its lock is not granted for a further grace period. This is for
    * frameworks that stop work before they destroy any component.
-   */
-  public void stopWork(Duration grace) {
-    stopWork(grace, () -> false);
-  }
-
-  /**
-   * Does the same as {@link #stopWork(Duration)}. While the framework waits for its threads, a
-   * thread that goes on taking locks is refused 2 s after a further grace period.
+   *
+   * <p>While the framework waits for its threads, a thread that goes on taking locks is refused 2 s
+   * after a further grace period.
    */
   public void stopWork(Duration grace, BooleanSupplier isAwaitingThreads) {
     markKept();

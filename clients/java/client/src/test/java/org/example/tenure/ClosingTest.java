@@ -77,7 +77,7 @@ final class ClosingTest extends ClientTestBase {
     Held held = background(() -> client.lock(name).acquire()).get();
     held.onLost(reason -> held.release());
 
-    client.stopWork(Duration.ofMillis(10));
+    client.stopWork(Duration.ofMillis(10), () -> false);
     assertEquals(1, warnings.stream().filter(warning -> warning.contains(name)).count());
   }
 
