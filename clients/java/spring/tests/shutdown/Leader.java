@@ -7,7 +7,7 @@ import org.springframework.beans.factory.annotation.Value;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnProperty;
 import org.springframework.context.annotation.Bean;
 
-/** A latch with its listener. The library of 0.4.0 has none. */
+/** A latch with its listener. */
 @ConditionalOnProperty(name = "worker", havingValue = "listener")
 class Leader {
   private static final class Listener implements LeaderLatch.Listener {

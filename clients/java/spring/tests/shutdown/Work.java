@@ -164,11 +164,7 @@ final class Work {
   }
 
   private void markAndRelay() throws InterruptedException {
-    try {
-      tenure.markLifelong();
-    } catch (NoSuchMethodError e) {
-      print("unmarked, as the library is older than 0.6.0");
-    }
+    tenure.markLifelong();
     relay();
   }
 

@@ -24,8 +24,6 @@ STARTING = threading.Semaphore(1)
 
 
 class Outcome(NamedTuple):
-    """Of two outcomes, the lesser is the better one."""
-
     overlaps: bool
     loses_work: bool
     seconds: float

@@ -1,15 +1,14 @@
 #!/usr/bin/env python3
-"""Checks that a Spring application ends at least as well as with every released library.
+"""Checks that a Spring application ends as expected in each situation of rows.py.
 
 A cell shows the seconds until the exit, after "overlap" if two worked at once, and after "lost" if
-accepted work was not completed. released.json has the cells of the releases.
+accepted work was not completed.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
-import json
 import re
 import shutil
 import subprocess
@@ -25,7 +24,6 @@ from cell import Cell, Outcome  # noqa: E402
 from launcher import Members  # noqa: E402
 from rows import ROWS, SHORT, THREADS, Row  # noqa: E402
 
-RELEASED = HERE / "released.json"
 JVM_FLAGS = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
 SERVICE_FLAGS = ["-Xmx128m", "-Djdk.tracePinnedThreads=short"]
 #: Allows for a busy machine, but not for a wasted grace period of 10 s.
@@ -36,19 +34,18 @@ PINNED = re.compile(r"org\.example\.tenure\..* <== monitors")
 
 
 def build(jdk: Path, jars: list[Path], home: Path) -> str:
-    """Compile the application against this checkout's library, and return its class path without that."""
+    """Compile the application against this checkout's library, and return its class path."""
     listing = home / "classpath"
     maven = ["mvn", "--batch-mode", "--quiet", "dependency:build-classpath", f"-Dmdep.outputFile={listing}"]
     subprocess.run(maven, cwd=HERE.parent / "rolling", check=True)
-    frameworks = listing.read_text()
 
-    classpath = ":".join([*map(str, jars), frameworks])
+    classpath = ":".join([listing.read_text(), *map(str, jars)])
     options = [*(f"-J{flag}" for flag in JVM_FLAGS), "-proc:none", "-parameters", "-classpath", classpath]
     subprocess.run([jdk / "bin/javac", *options, "-d", home / "classes", *HERE.glob("*.java")], check=True)
 
     # An archive of classes, which halves the time of a start, needs a class path of jars.
     subprocess.run([jdk / "bin/jar", "cf", home / "service.jar", "-C", home / "classes", "."], check=True)
-    return f"{home / 'service.jar'}:{frameworks}"
+    return f"{home / 'service.jar'}:{classpath}"
 
 
 def measure(
@@ -65,40 +62,32 @@ def measure(
 
         archive = home / "classes.jsa"
         worker = "request" if any(row.worker == "request" for row, _ in cells) else "thread"
-        run(Row(worker, "holds", "archive"), "platform", f"-XX:ArchiveClassesAtExit={archive}")
+        run(Row(worker, "holds", "archive", expected="2"), "platform", f"-XX:ArchiveClassesAtExit={archive}")
 
         with ThreadPoolExecutor(CELLS_AT_ONCE) as pool:
             return list(pool.map(lambda cell: run(*cell, f"-XX:SharedArchiveFile={archive}"), cells))
 
 
-def is_good(row: Row, threads: str, outcome: Outcome, released: list[Outcome]) -> bool:
-    best = min(released)
-    conflict = row.conflict_with(threads)
-    loses_work = best.loses_work or bool(conflict and threads in conflict.loses_work)
-    seconds = conflict.seconds if conflict else row.seconds or best.seconds
-    if outcome.overlaps or outcome.loses_work > loses_work:
+def is_good(outcome: Outcome, expected: Outcome) -> bool:
+    if outcome.overlaps or (outcome.loses_work and not expected.loses_work):
         return False
-
-    # Work that all releases have lost may take its time.
-    return outcome.loses_work < best.loses_work or outcome.seconds <= seconds + TOLERANCE_S
+    return outcome.seconds <= expected.seconds + TOLERANCE_S
 
 
-def report(cells: list[tuple[Row, str]], outcomes: list[Outcome], table: dict[str, dict[str, str]]) -> int:
-    """Print the table, and return the number of cells that are worse than a release."""
-    versions = sorted({version for cell in table.values() for version in cell})
-    print(f"{'':48}" + "".join(f"{column:>13}" for column in [*versions, "now"]))
+def report(cells: list[tuple[Row, str]], outcomes: list[Outcome]) -> int:
+    """Print the table, and return the number of cells that are worse than expected."""
+    print(f"{'':48}{'expected':>13}{'now':>13}")
 
     failures = 0
     for (row, threads), outcome in zip(cells, outcomes):
-        name = f"{row.name}, {threads}"
-        conflict = row.conflict_with(threads)
-        remark = f"  yields to: {conflict.other}" if conflict else ""
-        if not is_good(row, threads, outcome, list(map(Outcome.parse, table[name].values()))):
+        expected = row.expected_with(threads)
+        remark = f"  yields to: {row.yields_to}" if row.yields_to else ""
+        if not is_good(outcome, Outcome.parse(expected)):
             remark = "  FAILED"
             failures += 1
 
-        columns = [*(table[name].get(version, "-") for version in versions), str(outcome)]
-        print(f"{name:48}" + "".join(f"{column:>13}" for column in columns) + remark)
+        name = f"{row.name}, {threads}"
+        print(f"{name:48}{expected:>13}{outcome!s:>13}{remark}")
     return failures
 
 
@@ -108,7 +97,6 @@ def main() -> None:
     parser.add_argument("jdk", type=Path, help="the folder of a JDK 21 or later")
     parser.add_argument("--short", action="store_true", help="run only a few cells")
     parser.add_argument("--rows", default="", help="run only the rows whose name matches this pattern")
-    parser.add_argument("--record", type=Path, metavar="JARS", help="record the release in this folder")
     options = parser.parse_args()
 
     jars = sorted(HERE.parents[2].glob("*/target/tenure-*.jar"))
@@ -121,24 +109,13 @@ def main() -> None:
     cells = [(row, threads) for row, threads in cells if re.search(options.rows, row.name)]
     if options.short:
         cells = [(row, threads) for row, threads in cells if (row.name, threads) in SHORT]
-    if options.record:
-        jars = sorted(options.record.resolve().glob("tenure-*.jar"))
-        version = jars[0].stem.removeprefix("tenure-client-")
-        cells = [(row, threads) for row, threads in cells if (version, row.worker) != ("0.4.0", "listener")]
     assert cells, "no row matches"
 
-    classpath = ":".join([classpath, *map(str, jars)])
     outcomes = measure(cells, options.jdk, classpath, options.binaries.resolve(), home)
 
-    table = json.loads(RELEASED.read_text())
-    if options.record:
-        for (row, threads), outcome in zip(cells, outcomes):
-            table.setdefault(f"{row.name}, {threads}", {})[version] = str(outcome)
-        lines = [f'  "{name}": {json.dumps(cell, sort_keys=True)}' for name, cell in sorted(table.items())]
-        RELEASED.write_text("{\n" + ",\n".join(lines) + "\n}\n")
-    elif failures := report(cells, outcomes, table):
-        sys.exit(f"{failures} of {len(cells)} cells are worse than with a release")
-    elif pinning := [log.name for log in home.glob("*.log") if PINNED.search(log.read_text())]:
+    if failures := report(cells, outcomes):
+        sys.exit(f"{failures} of {len(cells)} cells are worse than expected")
+    if pinning := [log.name for log in home.glob("*.log") if PINNED.search(log.read_text())]:
         sys.exit(f"the library has pinned a virtual thread in {pinning}")
     shutil.rmtree(home)
 
