@@ -5,7 +5,7 @@ import { h } from "../lib/dom.js";
 import { reload } from "../lib/follow.js";
 import { memberState, quorumOf, quotaBar } from "../lib/health.js";
 import { bytes } from "../lib/keys.js";
-import { asCommand, empty, section } from "../lib/parts.js";
+import { asCommand, section } from "../lib/parts.js";
 import { Table } from "../lib/table.js";
 import { count, hex, messageOf, size, word } from "../lib/text.js";
 
@@ -63,7 +63,7 @@ export function members(context) {
       }, 2_000),
     view() {
       const health = context.health();
-      if (!health) return empty(`${cluster.address} runs an earlier version. Open its own console to see the members.`);
+      if (!health) return undefined;
 
       const { voters, reachable, needed } = quorumOf(health);
       const margin = reachable >= needed ? ` The cluster can lose ${reachable > needed ? reachable - needed : "no"} more.` : "";

@@ -76,10 +76,7 @@ export class Session {
     });
 
     if (!session || !tracks_acquisitions) {
-      throw new RefusedError(
-        "the cluster does not track acquisitions; all members need Tenure 0.2.0 or later",
-        "UNTRACKED",
-      );
+      throw new RefusedError("the cluster does not track acquisitions; upgrade all its members", "UNTRACKED");
     }
     return new Session(cluster, session.id, new Deadline(Number(session.ttl) * 1000, sent));
   }

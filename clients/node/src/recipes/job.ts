@@ -4,7 +4,7 @@ import { types } from "node:util";
 
 import { now } from "../clock.js";
 import { ATTEMPT_MS } from "../connection/cluster.js";
-import { BusyError, isOutage, RefusedError } from "../errors.js";
+import { BusyError, isOutage } from "../errors.js";
 import type { Acquisition, Claim } from "../holder/acquisition.js";
 import type { Holder } from "../holder/holder.js";
 import { IDENTITY } from "../holder/identity.js";
@@ -109,13 +109,8 @@ export class Job {
     }
   }
 
-  async #check(stops: Stops): Promise<Decision> {
-    try {
-      return await this.#holder.cluster.call<Decision>("/v1/jobs/check", this.#request, { stops });
-    } catch (error) {
-      if (!(error instanceof RefusedError && error.message.startsWith("HTTP status 404"))) throw error;
-      throw new RefusedError(`once needs members newer than Tenure 0.2.0: ${error.message}`, "", error.code);
-    }
+  #check(stops: Stops): Promise<Decision> {
+    return this.#holder.cluster.call<Decision>("/v1/jobs/check", this.#request, { stops });
   }
 
   /** Spares this caller the wait for the end of another's run. Errors are left to Start. */
