@@ -86,11 +86,6 @@ impl State {
         }
     }
 
-    #[deprecated(note = "renamed to `as_str`")]
-    pub fn word(self) -> &'static str {
-        self.as_str()
-    }
-
     fn from_record(record: &InstanceRecord, alive: bool) -> State {
         match record.health() {
             _ if record.lost => State::Lost,
@@ -116,9 +111,6 @@ pub struct CensusBuilder {
     service: String,
     alive: BTreeSet<String>,
 }
-
-#[deprecated(note = "renamed to `CensusBuilder`")]
-pub type Taking = CensusBuilder;
 
 impl CensusBuilder {
     pub fn new(root: Root) -> CensusBuilder {
@@ -166,11 +158,6 @@ impl CensusBuilder {
             }
             _ => {}
         }
-    }
-
-    #[deprecated(note = "renamed to `add_key`")]
-    pub fn take(&mut self, key: &[u8], value: impl FnOnce() -> Option<Bytes>) {
-        self.add_key(key, value);
     }
 
     /// Returns whether an instance of the service that is being counted has an `alive` key.
@@ -224,9 +211,6 @@ pub enum KeyEvent {
     InstanceLost,
     InstanceRemoved,
 }
-
-#[deprecated(note = "renamed to `KeyEvent`")]
-pub type Deed = KeyEvent;
 
 impl KeyEvent {
     pub const ALL: [KeyEvent; 10] = [

@@ -55,9 +55,6 @@ pub use stability::is_starting;
 pub use transfer::TransferProgress;
 pub use validate::{CANDIDATES_MAX, VALUE_BYTES_MAX};
 
-#[deprecated(note = "renamed to `TransferProgress`")]
-pub type Following<P> = TransferProgress<P>;
-
 /// Maximum number of attempts of one call. Each failed attempt means that another client's
 /// succeeded.
 const ATTEMPTS_MAX: usize = 64;

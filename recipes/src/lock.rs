@@ -50,21 +50,6 @@ pub use token::{Checked, Floor, check, floor, holder, holder_matching, request_r
 pub use wait::{Waited, wait, wait_unless_left};
 pub use watch_many::{LockUpdate, LocksWatch, watch};
 
-#[deprecated(note = "renamed to `BreakRequest`")]
-pub type Broke = BreakRequest;
-#[deprecated(note = "renamed to `AcquireProgress`")]
-pub type Following<P> = AcquireProgress<P>;
-#[deprecated(note = "renamed to `QueuePlace`")]
-pub type Ticket = QueuePlace;
-#[deprecated(note = "renamed to `LockUpdate`")]
-pub type Told = LockUpdate;
-#[deprecated(note = "renamed to `AcquireState`")]
-pub type Turn = AcquireState;
-#[deprecated(note = "renamed to `LocksWatch`")]
-pub type Watching<P> = LocksWatch<P>;
-#[deprecated(note = "renamed to `LockRequest`")]
-pub type Wish = LockRequest;
-
 /// Maximum number of attempts of one call. Each failed attempt means that another client's
 /// transaction succeeded.
 const ATTEMPTS_MAX: usize = 1_000;

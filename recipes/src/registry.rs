@@ -69,19 +69,6 @@ pub use selector::{has_tag, selects};
 pub use traffic::shares as traffic_shares;
 pub use validate::register as validate_registration;
 
-#[deprecated(note = "renamed to `KeyChange`")]
-pub type Deed = KeyChange;
-#[deprecated(note = "renamed to `StoredInstance`")]
-pub type Held = StoredInstance;
-#[deprecated(note = "renamed to `ServiceCheck`")]
-pub type Look = ServiceCheck;
-#[deprecated(note = "renamed to `InstanceChange`")]
-pub type Moved = InstanceChange;
-#[deprecated(note = "renamed to `Dependencies`")]
-pub type Supply = Dependencies;
-#[deprecated(note = "renamed to `Update`")]
-pub type Told = Update;
-
 /// Maximum number of heartbeats per message.
 pub const HEARTBEATS_MAX: usize = 10_000;
 

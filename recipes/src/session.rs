@@ -42,9 +42,6 @@ pub struct OpenRequest {
     pub unix_ms: i64,
 }
 
-#[deprecated(note = "renamed to `OpenRequest`")]
-pub type Wish = OpenRequest;
-
 #[derive(Clone, Debug, PartialEq)]
 pub struct Opened {
     pub session: Session,

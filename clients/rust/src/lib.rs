@@ -59,7 +59,6 @@
 
 mod api;
 mod connection;
-mod deprecated;
 mod holder;
 mod recipes;
 
@@ -99,7 +98,6 @@ pub use connection::options::Options;
 pub use connection::simulation;
 #[cfg(feature = "tls")]
 pub use connection::tls::TlsFiles;
-pub use deprecated::*;
 pub use holder::held::Held;
 pub use holder::session::Session;
 pub use holder::state::{Loss, State};

@@ -36,9 +36,6 @@ pub struct QueuePlace {
     predecessor: Option<Bytes>,
 }
 
-#[deprecated(note = "renamed to `QueuePlace`")]
-pub type Place = QueuePlace;
-
 /// Result of waiting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Turn {
@@ -115,16 +112,6 @@ pub async fn enqueue<P: Primitives>(
         revision,
         predecessor,
     })
-}
-
-#[deprecated(note = "renamed to `enqueue`")]
-pub async fn enter<P: Primitives>(
-    primitives: &P,
-    name: Bytes,
-    lease: i64,
-    value: Bytes,
-) -> Result<QueuePlace, Failure> {
-    enqueue(primitives, name, lease, value).await
 }
 
 fn entry_lost_error() -> Failure {

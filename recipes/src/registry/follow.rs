@@ -151,11 +151,6 @@ impl<P: Primitives> Follow<P> {
         }
     }
 
-    #[deprecated(note = "renamed to `request_progress`")]
-    pub fn ask_told(&mut self) {
-        self.request_progress();
-    }
-
     /// Reads the instances from which the updates start, if that is due. Returns [`Update::Reset`] if
     /// their revision is not available. [`Follow::next`] does this by itself.
     pub async fn load(&mut self) -> Result<Option<Update>, Failure> {

@@ -17,8 +17,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// counted, because they are not part of a quorum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Availability {
-    /// Number of voting members in the cluster. If no member responds, the number of addresses that
-    /// the client was given.
+    /// Number of voting members in the cluster.
     pub members: usize,
     /// Number of voting members that respond.
     pub answering: usize,
@@ -29,13 +28,9 @@ pub struct Availability {
 impl Client {
     /// Counts the voting members that respond and checks whether there is a leader. Also queries
     /// members that are not among the configured endpoints. Takes at most three seconds.
-    pub async fn availability(&self) -> Availability {
-        let unreachable = Availability { members: self.channels().len(), answering: 0, leader: false };
-        self.try_availability().await.unwrap_or(unreachable)
-    }
-
-    /// Returns the same as [`Client::availability`], or `None` if no endpoint responds. This tells
-    /// an unreachable cluster from one in which only learners respond.
+    ///
+    /// Returns `None` if no endpoint responds. This tells an unreachable cluster from one in which
+    /// only learners respond.
     pub async fn try_availability(&self) -> Option<Availability> {
         let channels = self.channels();
         let responses =

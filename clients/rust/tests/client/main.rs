@@ -7,7 +7,6 @@ mod closing;
 mod conformance;
 mod connection;
 mod contract;
-mod deprecated;
 mod fixture;
 mod holding;
 mod keys;
