@@ -108,11 +108,7 @@ impl Slot {
         let offset_ms = run.trigger_unix_ms.unwrap_or(run.started_unix_ms).saturating_sub(self.start * 1_000);
         // Hosts can have different versions of a zone's rules.
         let has_other_rules = self.time_zone.is_some() && lag_s < self.period_s / 2;
-        if has_other_rules || run.time_zone.as_deref() != self.time_zone {
-            return offset_ms >= -early_ms;
-        }
-        // Version 0.2.0 records no trigger, and gives an early one the slot that is ending.
-        run.trigger_unix_ms.is_none() && (-early_ms..early_ms).contains(&offset_ms)
+        (has_other_rules || run.time_zone.as_deref() != self.time_zone) && offset_ms >= -early_ms
     }
 
     /// Returns `run` with this trigger, if that is skipped so much later in the same slot that `run` may

@@ -54,17 +54,6 @@ impl Job {
         self.0 = Some(run.finished(unix_ms, None, None));
         true
     }
-
-    /// Triggers the hourly job as version 0.2.0 does.
-    fn trigger_released(&mut self, unix_ms: i64) -> bool {
-        let slot = unix_ms / 1_000 / HOUR * HOUR;
-        let is_due = self.0.as_ref().is_none_or(|run| run.slot < slot);
-        if is_due {
-            let fields = json!({"slot": slot, "period_s": HOUR, "started_unix_ms": unix_ms + 200, "state": "succeeded"});
-            self.0 = Some(record(&fields));
-        }
-        is_due
-    }
 }
 
 /// Returns the times in 2026 at which cron fires: whenever the clock shows the minute, or once on
@@ -122,25 +111,6 @@ fn hosts_with_different_time_zones_run_each_tick_once() {
         zones.shuffle(&mut random);
         let runs = zones[..2].iter().filter(|zone| job.trigger(tick * 1_000, DAY, zone)).count();
         assert_eq!(runs, 1, "{zones:?} at {tick}");
-    }
-}
-
-#[test]
-fn released_and_current_hosts_run_each_tick_once() {
-    let mut random = StdRng::seed_from_u64(tenure_harness::seed());
-    let mut job = Job::default();
-    let mut tick = NEW_YEAR;
-
-    for _ in 0..1_000 {
-        // After a gap, the slot that a slow released host computes is still free.
-        tick += HOUR * random.random_range(1..=2);
-        let [released, current] = [(); 2].map(|()| tick * 1_000 + random.random_range(-2_000..=2_000));
-        let ran = if random.random() {
-            [job.trigger_released(released), job.trigger(current, HOUR, "")]
-        } else {
-            [job.trigger(current, HOUR, ""), job.trigger_released(released)]
-        };
-        assert_ne!(ran[0], ran[1], "clocks {released} and {current}");
     }
 }
 
