@@ -81,7 +81,7 @@ impl<'a> Reports<'a> {
             text.push_str(" (candidates with the same ID count once)");
         }
 
-        text.push_str(&none_from(&ids(&live), "still reading, or a client of version 0.5.0"));
+        text.push_str(&none_from(&ids(&live), "still reading"));
         text.push_str(&self.describe_unable(&fixed, last_leader));
         text.push_str(&none_from(&ids(&absent), "the last leader, not standing"));
         if standing.len() < self.quorum {

@@ -124,7 +124,7 @@ codes! {
     LowDiskSpace "low-disk-space" Warning Member
         "delete old backups and lower --keep, or enlarge the disk; a member stops when its disk is full";
     UnreclaimedSpace "unreclaimed-space" Warning Member
-        "run `tenure defrag`, which shows what prevents it; upgrade a member of version 0.3.0 or earlier";
+        "run `tenure defrag`, which shows what prevents it";
     QuotaFilling "quota-filling" Warning Cluster
         "delete keys and run `tenure compact REVISION`, set --auto-compaction-retention, or raise \
          --quota-backend-bytes";

@@ -4,8 +4,6 @@ use std::collections::BTreeMap;
 
 use super::Metrics;
 
-/// Minimum number of fsyncs for a meaningful average.
-const FSYNCS_MIN: f64 = 10.0;
 /// The start of the entry for the caller whose certificate expires first. Its user follows.
 const CALLER_EXPIRY: &str = "caller_certificate_expiry ";
 pub(super) const USER_CHARS_MAX: usize = 128;
@@ -105,7 +103,7 @@ impl Facts {
             log_file_bytes: reader.number("tenure_log_disk_bytes"),
             is_reclaim_failing: reader.flag("tenure_store_reclaim_failing"),
             disk_wait_s: reader.number("tenure_disk_write_wait_seconds"),
-            fsync_s: reader.number("tenure_disk_recent_fsync_seconds").or_else(|| overall_fsync_s(metrics)),
+            fsync_s: reader.number("tenure_disk_recent_fsync_seconds"),
             disks: reader.disks(),
 
             certificates: certificates(metrics),
@@ -167,13 +165,6 @@ impl Reader<'_> {
         });
         Some(disks.collect())
     }
-}
-
-/// Returns the average since the member's start, which is all that versions up to 0.4.0 have.
-fn overall_fsync_s(metrics: &Metrics) -> Option<f64> {
-    let count = metrics.value("etcd_disk_wal_fsync_duration_seconds_count")?;
-    let total_s = metrics.value("etcd_disk_wal_fsync_duration_seconds_sum")?;
-    Some(if count < FSYNCS_MIN { 0.0 } else { total_s / count })
 }
 
 fn connections(metrics: &Metrics) -> BTreeMap<u64, bool> {

@@ -380,17 +380,10 @@ mod tests {
     }
 
     #[test]
-    fn recent_fsyncs_outweigh_the_average_since_the_start() {
-        let count = |total_s: f64, recent: &str| {
-            severities(&format!(
-                "etcd_disk_wal_fsync_duration_seconds_count 100\n\
-                 etcd_disk_wal_fsync_duration_seconds_sum {total_s}\n{recent}"
-            ))
-            .len()
-        };
-        assert_eq!([count(1.0, ""), count(50.0, "")], [0, 1]);
-        assert_eq!(count(1.0, "tenure_disk_recent_fsync_seconds 0.2"), 1);
-        assert_eq!(count(50.0, "tenure_disk_recent_fsync_seconds 0.01"), 0);
+    fn disk_is_slow_if_its_recent_fsyncs_are() {
+        let count =
+            |average_s: f64| severities(&format!("tenure_disk_recent_fsync_seconds {average_s}")).len();
+        assert_eq!([count(0.01), count(0.2)], [0, 1]);
     }
 
     #[test]

@@ -1,11 +1,10 @@
 //! Reads the event history, and formats it as rows, JSON and sentences.
 
 use serde_json::json;
+use tenure_client::Client;
 use tenure_client::proto::tenure::v1::history_entry::{Kind, State};
 use tenure_client::proto::tenure::v1::history_gap::Cause;
 use tenure_client::proto::tenure::v1::{HistoryEntry, HistoryGap, ListHistoryRequest, ListHistoryResponse};
-use tenure_client::{Client, Error};
-use tonic::Code;
 
 use super::table::{Column, Table};
 use crate::duration::{self, format_utc};
@@ -41,21 +40,6 @@ pub const ENTRIES: Table<HistoryEntry> = Table(&[
 const EXAMINED_MAX: u32 = 1_000;
 /// Maximum number of entries that `why --at` describes.
 const DESCRIBED_MAX: usize = 20;
-
-/// Returns `None` if the member's version has no event history.
-pub async fn read(
-    client: &Client,
-    request: ListHistoryRequest,
-) -> Result<Option<ListHistoryResponse>, Failure> {
-    match client.admin().history(request).await {
-        Err(Error::Refused { code: Code::Unimplemented, .. }) => Ok(None),
-        result => Ok(Some(result?)),
-    }
-}
-
-pub fn unsupported() -> Failure {
-    Failure::failed("this member's version has no event history; upgrade all members")
-}
 
 /// Returns the first and last millisecond of the second that a user means by `unix_ms`.
 pub fn second_at(unix_ms: i64) -> Result<(i64, i64), Failure> {
@@ -144,7 +128,7 @@ fn describe_gap(gap: &HistoryGap) -> String {
 pub async fn explain_moment(client: &Client, name: &str, unix_ms: i64) -> Result<Vec<String>, Failure> {
     let (since_unix_ms, until_unix_ms) = second_at(unix_ms)?;
     let request = ListHistoryRequest { since_unix_ms, until_unix_ms, ..examine(name) };
-    let history = read(client, request.clone()).await?.ok_or_else(unsupported)?;
+    let history = client.admin().history(request.clone()).await?;
 
     // What went wrong comes first, because a large service has more instances than are shown.
     let mut entries: Vec<_> = without_grants_of_runs(&history.entries).collect();
@@ -157,9 +141,8 @@ pub async fn explain_moment(client: &Client, name: &str, unix_ms: i64) -> Result
         lines.push("`tenure history --at` lists the others.".to_owned());
     } else if entries.is_empty() {
         lines.push(format!("At {at}: {name} had no recorded holder, leader, run or instance."));
-        let before = read(client, ListHistoryRequest { since_unix_ms: 0, limit: 2, ..request })
-            .await?
-            .unwrap_or_default();
+        let before =
+            client.admin().history(ListHistoryRequest { since_unix_ms: 0, limit: 2, ..request }).await?;
         lines.extend(without_grants_of_runs(&before.entries).next().map(earlier));
     }
     lines.extend(gap_notes(&history, true));
@@ -168,7 +151,7 @@ pub async fn explain_moment(client: &Client, name: &str, unix_ms: i64) -> Result
 
 /// Describes, for each kind, the last use of an idle name and the latest failure that is over.
 pub async fn explain_past(client: &Client, name: &str) -> Result<Vec<String>, Failure> {
-    let history = read(client, examine(name)).await?.unwrap_or_default();
+    let history = client.admin().history(examine(name)).await?;
     let entries: Vec<_> = without_grants_of_runs(&history.entries).collect();
 
     let notable = |kind: Kind| {

@@ -6,7 +6,6 @@ use serde_json::{Value, json};
 use tenure_client::{Client, Error};
 use tenure_proto::tenure::v1::{Drain, HostDrain, Instance, ListHostDrainsRequest, Registration};
 use tenure_recipes::registry::{HostIndex, host_names};
-use tonic::Code;
 
 use super::table::{Column, Listing, Table};
 use crate::{duration, pages};
@@ -61,13 +60,10 @@ pub async fn place_instances(client: &Client, service: Option<String>) -> Result
     Ok(placed)
 }
 
-/// Returns all kept drains, or those that name `service`. A server without the method has none.
+/// Returns all kept drains, or those that name `service`.
 pub async fn kept_drains(client: &Client, service: Option<String>) -> Result<Vec<HostDrain>, Error> {
     let request = ListHostDrainsRequest { service: service.unwrap_or_default() };
-    match client.admin().list_host_drains(request).await {
-        Err(Error::Refused { code: Code::Unimplemented, .. }) => Ok(Vec::new()),
-        response => Ok(response?.drains),
-    }
+    Ok(client.admin().list_host_drains(request).await?.drains)
 }
 
 #[derive(Default)]

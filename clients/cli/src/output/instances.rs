@@ -262,12 +262,8 @@ async fn latest_checks(
     let mut checks = BTreeMap::new();
     for ids in ids.chunks(CHECKS_MAX) {
         let request = InspectChecksRequest { service: service.to_owned(), ids: ids.to_vec() };
-        match client.admin().inspect_checks(request).await {
-            Ok(response) => checks.extend(response.checks.into_iter().map(|check| (check.id.clone(), check))),
-            // Earlier server versions do not have this RPC.
-            Err(Error::Refused { code: Code::Unimplemented, .. }) => break,
-            Err(error) => return Err(error.into()),
-        }
+        let response = client.admin().inspect_checks(request).await?;
+        checks.extend(response.checks.into_iter().map(|check| (check.id.clone(), check)));
     }
     Ok(checks)
 }

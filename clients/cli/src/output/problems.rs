@@ -7,21 +7,13 @@ use tenure_client::{Client, Error};
 use super::warn;
 use crate::duration::format_age;
 
-/// Returns the problems that the user may read. A version before 0.4.0 has none.
+/// Returns the problems that the user may read.
 pub async fn list(client: &Client) -> Result<Vec<Problem>, Error> {
-    match client.admin().list_problems(ListProblemsRequest { include_explained: true }).await {
-        Err(Error::Refused { code: tonic::Code::Unimplemented, .. }) => Ok(Vec::new()),
-        Err(error) => Err(error),
-        Ok(response) => {
-            if !response.incomplete.is_empty() {
-                warn(&format!("problems may be missing: {}", response.incomplete.join("; ")));
-            }
-            if !response.includes_failures {
-                warn("failed instances may be missing: the member runs version 0.4.0");
-            }
-            Ok(response.problems)
-        }
+    let response = client.admin().list_problems(ListProblemsRequest { include_explained: true }).await?;
+    if !response.incomplete.is_empty() {
+        warn(&format!("problems may be missing: {}", response.incomplete.join("; ")));
     }
+    Ok(response.problems)
 }
 
 /// Returns the problems of the locks, jobs, elections, services and hosts with this name.

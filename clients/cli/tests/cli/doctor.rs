@@ -255,7 +255,7 @@ fn doctor_finds_expiring_certificates() {
 
 #[test]
 fn doctor_reports_a_feature_level_limited_by_flag() {
-    let cluster = Cluster::start_with(1, &["--max-feature-level", "4"]);
+    let cluster = Cluster::start_with(1, &["--max-feature-level", "8"]);
     expect_findings(&cluster.members[0].endpoint(), &[], &["feature-level-held"]);
 }
 
@@ -282,8 +282,6 @@ fn doctor_finds_a_member_of_an_earlier_release() {
     let has_same_version = String::from_utf8(version).unwrap().contains(env!("CARGO_PKG_VERSION"));
     let expected: &[&str] = match earlier_level() {
         tenure_state::level::LATEST if has_same_version => &[],
-        // Releases before 0.4.0 cannot list their problems.
-        ..=6 => &["mixed-versions", "member-unchecked"],
         _ => &["mixed-versions"],
     };
     expect_findings(&endpoint, &[], expected);

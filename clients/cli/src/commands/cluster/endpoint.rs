@@ -38,7 +38,7 @@ Examples:
 
 const STATUS: &str = "\
 VERSION is the etcd version that the member is compatible with, TENURE its own version, and LEVEL the
-cluster's feature level. The last two are `-` if the member's version does not report them.
+cluster's feature level. The last two are `-` for a member of etcd.
 
 Examples:
   tenure endpoint status --cluster

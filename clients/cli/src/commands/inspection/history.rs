@@ -64,21 +64,18 @@ impl History {
         let mut request = self.request()?;
         let has_filter = !self.kind.is_empty() || self.since.or(self.until).or(self.at).is_some();
         let Some(name) = self.name.as_ref().filter(|_| !has_filter) else {
-            return self
-                .print_entries(&events::read(&client, request).await?.ok_or_else(events::unsupported)?);
+            return self.print_entries(&client.admin().history(request).await?);
         };
 
-        // Scripts rely on the format of an election's own record, which earlier versions have too.
+        // Scripts rely on the format of an election's own record.
         let mut denials = Denials::default();
         let terms = client.election(name).history(self.limit).await.map_err(Failure::from);
         let terms = denials.permit("election", terms)?.unwrap_or_default();
         if !terms.is_empty() {
             request.kinds = [Kind::Lock, Kind::Job, Kind::Service].map(|kind| kind as i32).into();
         }
-        let history = match events::read(&client, request).await.transpose() {
-            Some(result) => denials.permit("history", result)?,
-            None => None,
-        };
+        let history = client.admin().history(request).await.map_err(Failure::from);
+        let history = denials.permit("history", history)?;
         denials.finish()?;
 
         match history {

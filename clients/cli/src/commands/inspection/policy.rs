@@ -268,11 +268,6 @@ impl Election {
                 "the replicas were not set: a member runs an earlier version without lists of replicas; upgrade all members first",
             ));
         }
-        if quorum.is_some_and(|quorum| quorum != policy.quorum()) {
-            return Err(Failure::failed(
-                "the quorum was not set: a member runs an earlier version without quorums for elections; upgrade all members first",
-            ));
-        }
 
         if replicas.is_some_and(|ids| !ids.is_empty()) {
             let state = admin.election(ElectionLeaderRequest { name: self.name, detail: false }).await?;

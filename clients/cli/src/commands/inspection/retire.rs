@@ -58,16 +58,13 @@ impl Retire {
         };
 
         let subject = format!("{kind} {}", escape(&self.name));
-        let refuse = |reason| Err(Failure::failed(format!("cannot retire {subject}: {reason}")));
-        match outcome {
-            Ok(Outcome::Retired) => print_line(&format!("retired {subject}")),
+        match outcome? {
+            Outcome::Retired => print_line(&format!("retired {subject}")),
             // Not an error, so that scripts can repeat the subcommand.
-            Ok(Outcome::NotFound) => print_line(&format!("nothing to retire: there is no {subject}")),
-            Ok(Outcome::InUse | Outcome::Unspecified) => refuse(obstacle),
-            Err(Error::Refused { code: tonic::Code::Unimplemented, .. }) => {
-                refuse("upgrade the members first")
+            Outcome::NotFound => print_line(&format!("nothing to retire: there is no {subject}")),
+            Outcome::InUse | Outcome::Unspecified => {
+                Err(Failure::failed(format!("cannot retire {subject}: {obstacle}")))
             }
-            Err(error) => Err(error.into()),
         }
     }
 }

@@ -4,7 +4,7 @@ use clap::Args;
 use serde_json::{Value, json};
 use tenure_client::Client;
 use tenure_client::proto::tenure::v1::*;
-use tenure_recipes::election::{Eligibility, is_starting};
+use tenure_recipes::election::is_starting;
 
 use super::denials::Denials;
 use super::why;
@@ -203,14 +203,7 @@ fn leadership_text(name: &str, state: &ElectionLeaderResponse) -> String {
 
 pub async fn inspect_election(client: &Client, name: &str) -> Result<ElectionLeaderResponse, Failure> {
     let request = ElectionLeaderRequest { name: name.to_owned(), detail: true };
-    let mut state = client.admin().election(request).await?;
-
-    // Members up to version 0.4.0 do not give the reasons.
-    let eligibility = state.policy.as_ref().map(Eligibility::of).unwrap_or_default();
-    for candidate in &mut state.candidates {
-        candidate.ineligible_reason = eligibility.reason(candidate).unwrap_or_default();
-    }
-    Ok(state)
+    Ok(client.admin().election(request).await?)
 }
 
 /// Returns the leader's `host:pid`, if its labels provide them. A revoked leader counts for as long

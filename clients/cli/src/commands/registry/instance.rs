@@ -31,7 +31,6 @@ pub async fn apply_change(
 ) -> Result<(), Failure> {
     let instance = format!("{id} of {service}");
     let not_found = not_found(&service, &id);
-    let is_drain = matches!(change, Change::Drain(_));
     let resumes_traffic = matches!(change, Change::Undrain(_) | Change::Maintenance(false));
     let request = SetInstanceRequest { service, id, change: Some(change), force, if_revision: 0 };
     let response = client.admin().set_instance(request).await?;
@@ -39,13 +38,6 @@ pub async fn apply_change(
     match response.outcome() {
         Outcome::Set | Outcome::Unspecified => {
             let updated = response.instance.unwrap_or_default();
-            let has_persistent_drain = updated.drain.as_ref().is_some_and(|drain| drain.persistent);
-            if is_drain && !has_persistent_drain {
-                warn(
-                    "a member runs an earlier version, so the drain ends when the instance restarts; \
-                     upgrade all members",
-                );
-            }
             if resumes_traffic && !updated.routable {
                 warn(&format!("{instance} still receives no traffic; `tenure why SERVICE` gives the reason"));
             }

@@ -150,9 +150,6 @@ impl Selection {
             Error::Refused { code: Code::PermissionDenied, .. } if self.service.is_none() => {
                 Failure::failed(format!("cannot select all services: {error}; name a service before --host"))
             }
-            Error::Refused { code: Code::Unimplemented, .. } => {
-                Failure::failed("a member runs an earlier version without --keep; upgrade all members first")
-            }
             error => error.into(),
         }
     }

@@ -64,7 +64,7 @@ impl Revisions {
         }
 
         let remedy = if migration.source.revision().await? < LONG_REVISION {
-            "migrate into a new, empty cluster of a version after 0.2.0, without --revision-skip microseconds"
+            "migrate into a new, empty cluster without --revision-skip microseconds"
         } else {
             "migrate into a new, empty cluster with --no-raise, and reset the resources that check fencing tokens"
         };
@@ -120,7 +120,7 @@ impl Revisions {
                     warn(&format!(
                         "fencing tokens may go backwards: the source is at revision {source_revision}, the \
                          target is at revision {revision} and cannot be raised ({text}). For Tenure, \
-                         upgrade all members and migrate as root; otherwise restore a snapshot of the \
+                         migrate as root; otherwise restore a snapshot of the \
                          target with --bump-revision={source_revision} --mark-compacted{v2_advice}"
                     ));
                 }

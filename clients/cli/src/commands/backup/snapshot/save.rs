@@ -83,8 +83,6 @@ impl Save {
         let rotation =
             self.keep.map(|keep| Rotation::open(&self.file, keep as usize, self.reserve)).transpose()?;
 
-        // A member of version 0.4.0 counts a backup once it is sent, so
-        // local problems must show before the request.
         let mut target = match &rotation {
             Some(rotation) => Target::unnamed(rotation.prepare_partial_file()?)?,
             None => Target::open(&self.file)?,

@@ -48,7 +48,7 @@ pub async fn open(endpoints: &Endpoints) -> Result<Download, Failure> {
     for address in endpoints.addresses() {
         let Ok(channel) = endpoints.open_channel(address).await else { continue };
         match Member::contact(endpoints, address, channel.clone(), PROBE_TIMEOUT).await {
-            Some(Ok(member)) if member.read == Read::Unavailable => unconfirmed.push(member),
+            Some(Ok(member)) if member.lacks_quorum => unconfirmed.push(member),
             Some(Ok(member)) => match member.download().await {
                 Ok(download) if download.is_confirmed => return Ok(download),
                 Ok(_) => unconfirmed.push(member),
@@ -95,17 +95,8 @@ struct Member<'a> {
     address: &'a str,
     channel: MemberChannel,
     header: ResponseHeader,
-    read: Read,
-}
-
-/// The result of a linearizable read. It is the only evidence for servers up to version 0.2.0, and
-/// spares later ones a backup that would be discarded.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Read {
-    Confirmed,
-    Unavailable,
-    /// A learner refuses the read, but can confirm its backup.
-    Refused,
+    /// It cannot confirm a backup, so one is requested only if no other member can.
+    lacks_quorum: bool,
 }
 
 impl<'a> Member<'a> {
@@ -141,8 +132,8 @@ impl<'a> Member<'a> {
             () = async { tokio::time::sleep(limit).await } => return None,
         };
 
-        let read = if status.leader == 0 { Read::Unavailable } else { read(channel.clone()).await };
-        Some(Ok(Member { address, channel, header: status.header.unwrap_or_default(), read }))
+        let lacks_quorum = status.leader == 0 || is_read_unavailable(channel.clone()).await;
+        Some(Ok(Member { address, channel, header: status.header.unwrap_or_default(), lacks_quorum }))
     }
 
     /// Requests a backup.
@@ -152,10 +143,8 @@ impl<'a> Member<'a> {
         let response = response.map_err(|_| no_response(self.address))?;
         let response = response.map_err(|status| request_failure(self.address, &status))?;
 
-        let is_confirmed = match response.metadata().get("tenure-freshness") {
-            Some(freshness) => freshness == "confirmed",
-            None => self.read == Read::Confirmed,
-        };
+        let is_confirmed =
+            response.metadata().get("tenure-freshness").is_some_and(|value| value == "confirmed");
         let is_pending = is_confirmed && response.metadata().contains_key(BACKUP_STAGE);
         let stream = response.into_inner();
         Ok(Download {
@@ -185,13 +174,13 @@ fn snapshot_request(stage: &'static str) -> Request<SnapshotRequest> {
     request
 }
 
-/// Makes a linearizable read, after which the member has applied all acknowledged writes.
-async fn read(channel: MemberChannel) -> Read {
+/// Returns whether a linearizable read fails for lack of a quorum. A learner refuses the read, but
+/// can confirm its backup.
+async fn is_read_unavailable(channel: MemberChannel) -> bool {
     let request = RangeRequest { key: vec![0].into(), count_only: true, ..RangeRequest::default() };
     match timeout(PROBE_TIMEOUT, KvClient::new(channel).range(request)).await {
-        Ok(Ok(_)) => Read::Confirmed,
-        Ok(Err(status)) if status.code() != Code::Unavailable => Read::Refused,
-        Ok(Err(_)) | Err(_) => Read::Unavailable,
+        Ok(response) => response.is_err_and(|status| status.code() == Code::Unavailable),
+        Err(_) => true,
     }
 }
 

@@ -49,12 +49,8 @@ impl Listed {
             call.await.map_err(|_| "the request timed out")?
         });
 
-        // During an upgrade, a member of the newer version sees more.
-        let mut results: Vec<_> = members.iter().zip(join_all(calls).await).collect();
-        results.sort_by_key(|(_, result)| !result.as_ref().is_ok_and(|list| list.includes_failures));
-
         let mut is_first = true;
-        for (member, result) in results {
+        for (member, result) in members.iter().zip(join_all(calls).await) {
             let label = member.label();
             let mut list = match result {
                 Ok(list) => list,
@@ -180,11 +176,6 @@ fn unchecked(problem: String) -> Finding {
 
 async fn fetch(endpoints: &Endpoints, address: &str) -> Result<ListProblemsResponse, String> {
     let channel = endpoints.connect_to(address).await.map_err(|_| "cannot connect or authenticate")?;
-    match ProblemsClient::new(channel).list(ListProblemsRequest::default()).await {
-        Ok(response) => Ok(response.into_inner()),
-        Err(status) if status.code() == tonic::Code::Unimplemented => {
-            Err("its version is too old".to_owned())
-        }
-        Err(status) => Err(status.message().to_owned()),
-    }
+    let response = ProblemsClient::new(channel).list(ListProblemsRequest::default()).await;
+    Ok(response.map_err(|status| status.message().to_owned())?.into_inner())
 }

@@ -16,13 +16,11 @@ pub fn prepare(
 ) -> Result<(), Failure> {
     let path = out.join("prometheus.yml");
     let targets: Vec<String> = hosts.iter().map(|host| host.metrics_address(&host.address)).collect();
-    let Some(former) = files::read(&path)? else {
+    let Some(text) = files::read(&path)? else {
         pending.add(path, &include_str!("prometheus.yml").replace("[TARGETS]", &list(&targets)));
         return Ok(());
     };
 
-    // The heading of versions up to 0.5.0 no longer holds.
-    let text = former.replace("which replaces it at each run", "which keeps your changes");
     let updated = if has_same_members {
         targets.iter().all(|target| text.contains(target)).then_some(text)
     } else {
