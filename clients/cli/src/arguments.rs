@@ -3,7 +3,6 @@
 
 mod advice;
 pub mod help;
-mod ineffective;
 #[cfg(test)]
 mod reference;
 
@@ -14,7 +13,6 @@ use clap::{ArgMatches, Args, Command};
 
 use self::advice::with_tip;
 use crate::connection::Endpoints;
-use crate::output::warn;
 
 /// Exit code for invalid arguments, as in clap.
 const USAGE_EXIT_CODE: i32 = 2;
@@ -39,9 +37,7 @@ pub fn parse(mut command: Command, args: Vec<OsString>) -> ArgMatches {
     }
 
     let args = move_subcommand_first(&command, args);
-    let matches = command.try_get_matches_from(args).unwrap_or_else(|error| with_tip(error).exit());
-    ineffective::warnings(&matches).iter().for_each(|warning| warn(warning));
-    matches
+    command.try_get_matches_from(args).unwrap_or_else(|error| with_tip(error).exit())
 }
 
 /// Moves flags that precede the subcommand to the position after it: `--endpoints X get KEY`
@@ -168,6 +164,44 @@ mod tests {
             for name in flag.get_long().into_iter().chain(flag.get_all_aliases().unwrap_or_default()) {
                 let flags = format!("--endpoints a:1 --{name}{value}");
                 assert_eq!(reorder(&format!("tenure {flags} get k")), format!("tenure get {flags} k"));
+            }
+        }
+    }
+
+    /// `requires` does not cover these: clap waives it if the required argument conflicts with one
+    /// that is present.
+    #[test]
+    fn flag_without_effect_beside_another_is_a_conflict() {
+        const OF_KEYS: &str = "--from=5 --prefix --hex";
+        let cases = [
+            ("watch --locks=a", OF_KEYS),
+            ("watch --election=a", OF_KEYS),
+            ("watch --service=a", OF_KEYS),
+            ("lock a --shared -- true", "--time-zone=UTC --overdue-after=1h --retry --quiet"),
+            (
+                "register a --port=1 --host=b --remote",
+                "--shutdown-delay=1s --kill-mode=mixed --stop-timeout=1s --timeout=1s --keep-background",
+            ),
+            ("register a --port=1", "--no-reload"),
+            ("project a --none", "--dns-ttl=5s --dns-path=/b --endpoint=b"),
+            ("policy service a --no-check", "--check-header=b:c --check-cacert=b --check-insecure"),
+            ("render a=b --once", "--debounce=1s"),
+            ("render a=b --dry-run", "--debounce=1s"),
+            ("migrate --from-snapshot=a", "--from-user=b --from-cacert=b --from-cert=b --from-key=b"),
+        ];
+
+        let mut tenure = crate::Tenure::command();
+        let mut error_of = |line: &str| {
+            let result = tenure.try_get_matches_from_mut(format!("tenure {line}").split(' '));
+            result.err().map(|error| error.kind())
+        };
+        for (line, flags) in cases {
+            assert_eq!(error_of(line), None, "{line}");
+
+            let (options, command) = line.split_at(line.find(" -- ").unwrap_or(line.len()));
+            for flag in flags.split(' ') {
+                let line = format!("{options} {flag}{command}");
+                assert_eq!(error_of(&line), Some(clap::error::ErrorKind::ArgumentConflict), "{line}");
             }
         }
     }

@@ -146,16 +146,16 @@ pub struct Migrate {
 #[derive(Args)]
 struct SourceCredentials {
     /// User to authenticate as at the source
-    #[arg(long, value_name = "NAME[:PASSWORD]")]
+    #[arg(long, value_name = "NAME[:PASSWORD]", conflicts_with = "from_snapshot")]
     from_user: Option<String>,
     /// Trusted CA certificates for the source
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", conflicts_with = "from_snapshot")]
     from_cacert: Option<PathBuf>,
     /// Certificate to present to the source
-    #[arg(long, value_name = "FILE", requires = "from_key")]
+    #[arg(long, value_name = "FILE", requires = "from_key", conflicts_with = "from_snapshot")]
     from_cert: Option<PathBuf>,
     /// Private key for --from-cert
-    #[arg(long, value_name = "FILE", requires = "from_cert")]
+    #[arg(long, value_name = "FILE", requires = "from_cert", conflicts_with = "from_snapshot")]
     from_key: Option<PathBuf>,
 }
 

@@ -181,7 +181,11 @@ pub struct Service {
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     check_timeout: Option<Duration>,
     /// Remove the health check; remote instances are then marked as lost
-    #[arg(long, conflicts_with_all = ["check", "check_endpoint", "check_every", "check_timeout"])]
+    #[arg(
+        long,
+        conflicts_with_all = ["check", "check_endpoint", "check_every", "check_timeout"],
+        conflicts_with_all = ["check_header", "check_cacert", "check_insecure"]
+    )]
     no_check: bool,
     #[command(flatten)]
     output: Output,

@@ -8,7 +8,7 @@ use std::ffi::{OsStr, OsString};
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 use serde_json::json;
 use tenure_client::proto::mvccpb::event::EventType;
 use tenure_client::proto::tenure::v1::service_range::Which;
@@ -43,18 +43,26 @@ Examples:
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
+#[command(group = ArgGroup::new("of_key").multiple(true).conflicts_with_all(["locks", "election", "service"]))]
 pub struct Watch {
     /// Key to watch
     #[arg(required_unless_present_any = ["locks", "election", "service"])]
     key: Option<OsString>,
     /// Watch all keys with the prefix KEY
-    #[arg(long, requires = "key")]
+    #[arg(long, requires = "key", group = "of_key")]
     prefix: bool,
     /// Decode KEY from hexadecimal
-    #[arg(long, requires = "key")]
+    #[arg(long, requires = "key", group = "of_key")]
     hex: bool,
     /// Start at this revision, which may be in the past
-    #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true, requires = "key")]
+    #[arg(
+        long,
+        value_name = "REVISION",
+        default_value_t = 0,
+        hide_default_value = true,
+        requires = "key",
+        group = "of_key"
+    )]
     from: i64,
     /// Watch the locks with this name prefix, or all locks if it is omitted
     #[arg(long, value_name = "PREFIX", num_args = 0..=1, default_missing_value = "", conflicts_with = "key")]

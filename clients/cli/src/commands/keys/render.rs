@@ -82,7 +82,13 @@ pub struct Render {
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     timeout: Option<Duration>,
     /// Time to wait for further changes before rendering
-    #[arg(long, value_name = "DURATION", default_value = "100ms", value_parser = duration::parse)]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "100ms",
+        value_parser = duration::parse,
+        conflicts_with_all = ["once", "dry_run"]
+    )]
     debounce: Duration,
     /// Command to run after files have changed
     #[arg(last = true)]

@@ -43,7 +43,7 @@ pub struct Project {
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     endpoint: String,
     /// Remove all projections
-    #[arg(long, conflicts_with_all = ["grpc", "dns"])]
+    #[arg(long, conflicts_with_all = ["grpc", "dns", "dns_ttl", "dns_path", "endpoint"])]
     none: bool,
     #[command(flatten)]
     endpoints: Endpoints,

@@ -12,7 +12,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 use futures::future::abortable;
 
 use self::description::{Description, Name, Planned};
@@ -70,8 +70,12 @@ Examples:
   tenure register --file services.yaml
   tenure register --file /etc/tenure/services.d --dry-run";
 
+/// The flags that apply only to a command, which a remote instance cannot have.
+const OF_COMMAND: [&str; 5] = ["shutdown_delay", "kill_mode", "stop_timeout", "timeout", "keep_background"];
+
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
+#[command(group = ArgGroup::new("of_command").args(OF_COMMAND).multiple(true).conflicts_with("remote"))]
 pub struct Register {
     #[command(flatten)]
     description: Description,
@@ -79,7 +83,7 @@ pub struct Register {
     #[arg(long, value_name = "FILE", conflicts_with_all = description::argument_ids())]
     file: Option<PathBuf>,
     /// Do not reload the file: without a command, SIGHUP then ends the registration
-    #[arg(long, requires = "file")]
+    #[arg(long, requires = "file", conflicts_with = "port")]
     no_reload: bool,
     /// Validate and list the instances, without contacting the cluster or running anything
     #[arg(long)]

@@ -30,20 +30,20 @@ pub struct OnceArgs {
     #[arg(long, value_name = "TIME", value_parser = parse_slot, group = "schedule")]
     slot: Option<NamedSlot>,
     /// Time zone of the periods and of a date in --slot, such as Europe/London [default: UTC]
-    #[arg(long, value_name = "ZONE", value_parser = parse_zone, requires = "schedule")]
+    #[arg(long, value_name = "ZONE", value_parser = parse_zone, requires = "schedule", conflicts_with = "shared")]
     time_zone: Option<Zone>,
     /// Report the job as overdue this long after its latest start, or `never`; for schedules with
     /// gaps [default: when a whole period has passed without a run]
-    #[arg(long, value_name = "DURATION", value_parser = parse_overdue_after, requires = "schedule")]
+    #[arg(long, value_name = "DURATION", value_parser = parse_overdue_after, requires = "schedule", conflicts_with = "shared")]
     overdue_after: Option<Duration>,
     /// Start CMD again if its run in this period failed or was interrupted
-    #[arg(long, requires = "schedule")]
+    #[arg(long, requires = "schedule", conflicts_with = "shared")]
     retry: bool,
     /// Run the latest due slot, which must have failed or been missed, with the job's schedule
     #[arg(long, group = "schedule")]
     rerun: bool,
     /// Print nothing if CMD is skipped because it was already started
-    #[arg(short, long, requires = "schedule")]
+    #[arg(short, long, requires = "schedule", conflicts_with = "shared")]
     quiet: bool,
     /// The start of this process, because connecting may last into the next period.
     #[arg(skip = duration::now_unix_ms())]
