@@ -4,7 +4,7 @@
 //! ```text
 //! session  state  deadline   leases that renew themselves, and their deadlines
 //! renewal  ledger  grant     renewals, and the grants that they vouch for
-//! acquisition  untracked     ending acquisitions; older servers
+//! acquisition                beginning and ending acquisitions
 //! waiter                     wait limits, and the sessions of waiters
 //! held  nesting              code that runs under a grant
 //! all_sessions               connection events; closing the client
@@ -21,5 +21,4 @@ pub(crate) mod renewal;
 pub(crate) mod running;
 pub(crate) mod session;
 pub(crate) mod state;
-pub(crate) mod untracked;
 pub(crate) mod waiter;

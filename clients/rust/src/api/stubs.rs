@@ -1,5 +1,4 @@
 //! The generated gRPC clients of Tenure's own services, without a limit on the size of responses.
-//! Only calls with an acquisition id are multiplexed, because older servers support neither.
 
 use tenure_grpc::tenure_v1::elections_client::ElectionsClient;
 use tenure_grpc::tenure_v1::locks_client::LocksClient;
@@ -34,9 +33,7 @@ pub(crate) async fn acquire_lock(
     channel: Channel,
     request: Request<AcquireLockRequest>,
 ) -> Result<Response<AcquireLockResponse>, Status> {
-    if request.get_ref().acquisition_id != 0
-        && let Some(response) = channel.multiplex(Method::Acquire, request.get_ref()).await?
-    {
+    if let Some(response) = channel.multiplex(Method::Acquire, request.get_ref()).await? {
         return Ok(Response::new(response));
     }
     locks(channel).acquire(request).await
@@ -47,9 +44,7 @@ pub(crate) async fn release_lock(
     channel: Channel,
     request: Request<ReleaseLockRequest>,
 ) -> Result<Response<ReleaseLockResponse>, Status> {
-    if request.get_ref().acquisition_id != 0
-        && let Some(response) = channel.multiplex(Method::Release, request.get_ref()).await?
-    {
+    if let Some(response) = channel.multiplex(Method::Release, request.get_ref()).await? {
         return Ok(Response::new(response));
     }
     locks(channel).release(request).await

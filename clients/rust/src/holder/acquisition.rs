@@ -2,20 +2,17 @@
 //! caller leaves, by a result, an error, a panic or a dropped future, the acquisition is ended.
 
 use tenure_proto::tenure::v1::acquisition::State as ReportedState;
-use tenure_proto::tenure::v1::election_resign_response::Outcome as ResignOutcome;
 use tenure_proto::tenure::v1::release_lock_response::Outcome as ReleaseOutcome;
-use tenure_proto::tenure::v1::{
-    ElectionResignRequest, Guard, LeaveLockRequest, ReleaseLockRequest, WithdrawRequest,
-};
+use tenure_proto::tenure::v1::{ElectionResignRequest, Guard, ReleaseLockRequest};
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
+use tonic::Code;
 
 use super::grant::Grant;
 use super::held::Held;
 use super::ledger::Ledger;
 use super::session::Session;
 use super::state::{Loss, State};
-use crate::api::stubs::{elections, locks, release_lock};
+use crate::api::stubs::{elections, release_lock};
 use crate::connection::backoff::Backoff;
 use crate::connection::client::Retry;
 use crate::connection::error::Error;
@@ -42,7 +39,6 @@ pub(crate) struct Identity {
 pub(crate) struct Acquisition {
     pub identity: Identity,
     id: i64,
-    tracked: bool,
     /// The session was opened for this acquisition, and is closed with it.
     pub owns_session: bool,
     /// The server certainly stores nothing for this acquisition.
@@ -52,8 +48,6 @@ pub(crate) struct Acquisition {
     held: Option<Held>,
     /// Makes a shutdown wait for the release of the grant.
     unreleased: Option<watch::Receiver<()>>,
-    /// The task that follows an untracked grant.
-    follower: Option<JoinHandle<()>>,
     /// A drop hands the acquisition to a task that ends it.
     ends_on_drop: bool,
 }
@@ -63,6 +57,15 @@ impl Acquisition {
     /// in the same election with the same candidate id, first waits for that campaign to end,
     /// because the server cannot distinguish the two.
     pub async fn begin(identity: Identity, owns_session: bool) -> Result<Acquisition, Error> {
+        // Only the reports of a real session would reveal that a grant was revoked.
+        if identity.session.core().is_plain_lease {
+            return Err(Error::Refused {
+                code: Code::Unimplemented,
+                reason: String::new(),
+                text: "the server has no Sessions service, which locks and elections need".to_owned(),
+            });
+        }
+
         // Returning `None` keeps waiting. Otherwise the id and the candidacy are reserved together,
         // under the lock of the ledger.
         let registered = identity.session.core().wait_for(|ledger| {
@@ -75,24 +78,20 @@ impl Acquisition {
             if id.is_ok() {
                 ledger.candidacies.extend(candidacy);
             }
-            Some(id.map(|id| (id, ledger.tracks_acquisitions)))
+            Some(id)
         });
-        let (id, tracked) = registered.await?;
+        let id = registered.await?;
 
         // Start the stream of session reports, which announce grants and revocations.
-        if tracked {
-            identity.session.core().needs_reports.notify_one();
-        }
+        identity.session.core().needs_reports.notify_one();
         Ok(Acquisition {
             identity,
             id,
-            tracked,
             owns_session,
             is_absent_on_server: false,
             is_owner_reusable: false,
             held: None,
             unreleased: None,
-            follower: None,
             ends_on_drop: true,
         })
     }
@@ -101,13 +100,8 @@ impl Acquisition {
         &self.identity.session
     }
 
-    pub fn is_tracked(&self) -> bool {
-        self.tracked
-    }
-
-    /// Returns the acquisition id to put in requests, or 0 if the cluster does not support ids.
-    pub fn wire_id(&self) -> i64 {
-        if self.tracked { self.id } else { 0 }
+    pub fn id(&self) -> i64 {
+        self.id
     }
 
     /// Returns this acquisition's state in the latest session report, or `None` if it is not
@@ -144,12 +138,6 @@ impl Acquisition {
         Ok(held)
     }
 
-    /// Spawns `follower`, which watches for the end of a grant that session reports do not cover.
-    /// The task is aborted when the acquisition ends.
-    pub fn follow(&mut self, follower: impl Future<Output = ()> + Send + 'static) {
-        self.follower = Some(tokio::spawn(follower));
-    }
-
     /// Releases the grant or leaves the queue. Call this only after the holder's code has returned.
     /// If the call fails or is cancelled, a background task retries it.
     pub async fn end(mut self) -> Result<(), Error> {
@@ -174,10 +162,6 @@ impl Acquisition {
     /// Ends the grant locally, so that [`Held::check`] fails from now on. Returns the fencing token
     /// if the grant was still valid.
     fn invalidate(&mut self) -> Option<i64> {
-        if let Some(follower) = self.follower.take() {
-            follower.abort();
-        }
-
         let held = self.held.as_ref()?;
         held.grant().update(|status| status.grace = None);
         if held.check_valid().is_err() {
@@ -206,7 +190,7 @@ impl Acquisition {
             }
         }
         if !self.is_absent_on_server && !self.session().core().is_closed_on_server() {
-            self.leave().await?;
+            self.session().core().end_acquisitions(vec![self.id]).await?;
             self.is_absent_on_server = true;
         }
 
@@ -229,7 +213,7 @@ impl Acquisition {
                     token,
                     session_id: session.id(),
                     owner_id: owner,
-                    acquisition_id: self.wire_id(),
+                    acquisition_id: self.id,
                 };
                 let response = session.core().client.call(Retry::Idempotent, request, release_lock).await?;
                 Ok(response.outcome() == ReleaseOutcome::Released)
@@ -242,44 +226,16 @@ impl Acquisition {
                 let request =
                     ElectionResignRequest { name, token, failed, note, ..ElectionResignRequest::default() };
                 let send = |channel, request| async move { elections(channel).resign(request).await };
-                let response = session.core().client.call(Retry::Idempotent, request, send).await?;
+                session.core().client.call(Retry::Idempotent, request, send).await?;
                 // RESIGNED is also returned if another client resigned this term with
-                // `stand_again`. A tracked acquisition is then still queued and must be ended
-                // separately.
-                Ok(response.outcome() == ResignOutcome::Resigned && !self.tracked)
-            }
-        }
-    }
-
-    /// Removes the acquisition from the server, whether it is still queued or already granted.
-    async fn leave(&self) -> Result<(), Error> {
-        let Identity { session, kind, name, owner } = self.identity.clone();
-
-        match kind {
-            _ if self.tracked => session.core().end_acquisitions(vec![self.id]).await,
-            Kind::Lock => {
-                let request =
-                    LeaveLockRequest { names: vec![name], session_id: session.id(), owner_id: owner };
-                let send = |channel, request| async move { locks(channel).leave(request).await };
-                session.core().client.call(Retry::Idempotent, request, send).await.map(drop)
-            }
-            Kind::Term => {
-                let request = WithdrawRequest { name, session_id: session.id(), candidate_id: owner };
-                let send = |channel, request| async move { elections(channel).withdraw(request).await };
-                session.core().client.call(Retry::Idempotent, request, send).await.map(drop)
+                // `stand_again`. The acquisition is then still queued and must be ended separately.
+                Ok(false)
             }
         }
     }
 
     /// Ends the acquisition on the server, retrying transient errors until the session expires.
     async fn end_in_background(mut self, token: Option<i64>) {
-        // Without an acquisition id, the server cannot reject a cancelled acquire request that
-        // arrives late. Leave the queue now, and again below once that request has timed out.
-        if !self.tracked && self.held.is_none() && !self.owns_session {
-            let _ = self.leave().await;
-            tokio::time::sleep(self.session().client().options().attempt_timeout).await;
-        }
-
         let mut backoff = Backoff::default();
         while let Err(error) = self.end_on_server(token).await {
             tracing::debug!(name = self.identity.name, %error, "cannot release or cancel the acquisition on the server");
@@ -301,7 +257,6 @@ impl Drop for Acquisition {
                 identity: self.identity.clone(),
                 held: self.held.take(),
                 unreleased: None,
-                follower: None,
                 ends_on_drop: false,
                 ..*self
             };

@@ -18,8 +18,6 @@ const SLOTS_MAX: i64 = 1 << 20;
 
 pub(crate) struct Ledger {
     pub deadline: Deadline,
-    /// The cluster accepts acquisition ids.
-    pub tracks_acquisitions: bool,
     /// Election names and candidate ids that are in use.
     pub candidacies: HashSet<(String, String)>,
     /// Owner ids of released locks. With one of these, the server rewrites the same keys instead of
@@ -31,16 +29,11 @@ pub(crate) struct Ledger {
     pub closing_since: Option<Moment>,
     loss: Option<Loss>,
     report: SessionReport,
-    /// Unfinished acquisitions. Untracked ones have an id too, but never send it.
-    live: BTreeMap<i64, Entry>,
+    /// Unfinished acquisitions, with their grants.
+    live: BTreeMap<i64, Option<Grant>>,
     /// The last id of each free slot.
     finished: Vec<i64>,
     slots: i64,
-}
-
-struct Entry {
-    tracked: bool,
-    grant: Option<Grant>,
 }
 
 /// A renewal that the server has confirmed.
@@ -55,10 +48,9 @@ pub(crate) struct Renewal {
 }
 
 impl Ledger {
-    pub fn new(deadline: Deadline, tracks_acquisitions: bool) -> Ledger {
+    pub fn new(deadline: Deadline) -> Ledger {
         Ledger {
             deadline,
-            tracks_acquisitions,
             candidacies: HashSet::new(),
             spare_owners: Vec::new(),
             newest_revision: 0,
@@ -98,7 +90,7 @@ impl Ledger {
     }
 
     pub fn grants(&self) -> impl Iterator<Item = &Grant> {
-        self.live.values().filter_map(|entry| entry.grant.as_ref())
+        self.live.values().flatten()
     }
 
     /// Extends the session's deadline after a successful renewal. The attached report is applied
@@ -138,10 +130,9 @@ impl Ledger {
         }
     }
 
-    /// Checks the grant of acquisition `id` against the latest session report. Skips untracked
-    /// acquisitions, which never appear in reports.
+    /// Checks the grant of acquisition `id` against the latest session report.
     fn verify(&self, id: i64) {
-        if let Some(Entry { tracked: true, grant: Some(grant) }) = self.live.get(&id) {
+        if let Some(Some(grant)) = self.live.get(&id) {
             grant.verify(self.report.revision, self.reported(id), self.deadline.limit());
         }
     }
@@ -182,7 +173,7 @@ impl Ledger {
         };
 
         let id = last_id_of_slot + 1;
-        self.live.insert(id, Entry { tracked: self.tracks_acquisitions, grant: None });
+        self.live.insert(id, None);
         Ok(id)
     }
 
@@ -191,7 +182,7 @@ impl Ledger {
     pub fn record(&mut self, id: i64, grant: &Grant) {
         self.newest_revision = self.newest_revision.max(grant.read(|status| status.token));
         if let Some(entry) = self.live.get_mut(&id) {
-            entry.grant = Some(grant.clone());
+            *entry = Some(grant.clone());
         }
         self.verify(id);
     }
@@ -226,8 +217,7 @@ mod tests {
 
     /// Returns a session, opened at time 0, whose acquisition 1 has token 10.
     fn holding() -> (Ledger, Grant) {
-        let tracks_acquisitions = true;
-        let mut ledger = Ledger::new(Deadline::confirmed(TTL, at(0), at(0)), tracks_acquisitions);
+        let mut ledger = Ledger::new(Deadline::confirmed(TTL, at(0), at(0)));
         let grant = Grant::new(10);
         let id = ledger.begin().unwrap();
         ledger.record(id, &grant);

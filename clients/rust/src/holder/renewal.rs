@@ -130,22 +130,16 @@ async fn attempt_renewal(session: &SessionCore) -> Result<(), Error> {
         return Ok(());
     }
 
-    session.update(|ledger| {
-        ledger.tracks_acquisitions |= response.tracks_acquisitions;
-        // Without a report, the renewal could extend a grant that has been revoked.
-        if ledger.tracks_acquisitions && beat.report.is_none() {
-            return Err(Error::refused(
-                "the keepalive response does not contain the requested acquisition report",
-            ));
-        }
+    // Without a report, the renewal could extend a grant that has been revoked.
+    if !session.is_plain_lease && beat.report.is_none() {
+        return Err(Error::refused(
+            "the keepalive response does not contain the requested acquisition report",
+        ));
+    }
 
-        let report = beat.report.filter(|_| ledger.tracks_acquisitions);
-        ledger.renew(
-            Renewal { sent, round_trip, known_revision, ttl: seconds(beat.ttl), report },
-            Moment::now(),
-        );
-        Ok(())
-    })
+    let renewal = Renewal { sent, round_trip, known_revision, ttl: seconds(beat.ttl), report: beat.report };
+    session.update(|ledger| ledger.renew(renewal, Moment::now()));
+    Ok(())
 }
 
 /// Sends one `Sessions.Beat` request. For a plain etcd lease, sends a keepalive instead and

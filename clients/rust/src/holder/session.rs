@@ -109,12 +109,11 @@ struct SessionLease {
     /// The server's wall clock when it opened the session, if it reported that.
     opened_unix_ms: Option<i64>,
     is_plain_lease: bool,
-    tracks_acquisitions: bool,
 }
 
 impl SessionLease {
     /// Opens a session with the server's Sessions service, which stores the labels. If the server
-    /// has no such service, grants a plain lease.
+    /// has no such service, grants a plain lease. Fails if it has one that does not track acquisitions.
     async fn obtain(
         client: &Client,
         ttl_s: i64,
@@ -139,6 +138,14 @@ impl SessionLease {
             Err(error) => return Err(error),
         };
 
+        if !opened.tracks_acquisitions {
+            return Err(Error::Refused {
+                code: Code::FailedPrecondition,
+                reason: "UNTRACKED".to_owned(),
+                text: "the cluster does not track acquisitions; upgrade all its members".to_owned(),
+            });
+        }
+
         let session = opened.session.unwrap_or_default();
         Ok(SessionLease {
             id: session.id,
@@ -147,7 +154,6 @@ impl SessionLease {
             sent,
             opened_unix_ms: (session.opened_unix_ms > 0).then_some(session.opened_unix_ms),
             is_plain_lease: false,
-            tracks_acquisitions: opened.tracks_acquisitions,
         })
     }
 
@@ -156,15 +162,7 @@ impl SessionLease {
         let sent = Moment::now();
         let generation = client.generation();
         let (id, ttl_s) = client.within(generation).leases().grant(ttl_s).await?;
-        Ok(SessionLease {
-            id,
-            ttl_s,
-            generation,
-            sent,
-            opened_unix_ms: None,
-            is_plain_lease: true,
-            tracks_acquisitions: false,
-        })
+        Ok(SessionLease { id, ttl_s, generation, sent, opened_unix_ms: None, is_plain_lease: true })
     }
 }
 
@@ -180,7 +178,7 @@ impl Session {
             return Err(Error::Closed);
         }
 
-        let SessionLease { id, ttl_s, generation, sent, opened_unix_ms, is_plain_lease, tracks_acquisitions } =
+        let SessionLease { id, ttl_s, generation, sent, opened_unix_ms, is_plain_lease } =
             SessionLease::obtain(client, whole_seconds(ttl).max(1), labels).await?;
         let client = &client.without_deadline();
         client.pool().look_for_split();
@@ -191,7 +189,7 @@ impl Session {
             client: client.within(generation),
             is_plain_lease,
             opened_at: opened_unix_ms.map(|unix_ms| (unix_ms, sent)),
-            ledger: Mutex::new(Ledger::new(deadline, tracks_acquisitions)),
+            ledger: Mutex::new(Ledger::new(deadline)),
             refusal: Mutex::default(),
             needs_reports: Notify::new(),
             ids_to_end: Mutex::default(),

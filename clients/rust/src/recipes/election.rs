@@ -27,7 +27,6 @@ use crate::connection::error::Error;
 use crate::connection::split::report;
 use crate::holder::acquisition::{ACQUISITION_ENDED, Acquisition, Identity, Kind};
 use crate::holder::session::{Session, with_process_labels};
-use crate::holder::untracked::Campaign;
 use crate::holder::waiter::{ReplaceableSession, SessionSource, Wait};
 
 /// Maximum number of terms per request.
@@ -415,7 +414,7 @@ impl Candidate {
             let session_id = identity.session.id();
             let mut request = CampaignRequest {
                 session_id,
-                acquisition_id: acquisition.wire_id(),
+                acquisition_id: acquisition.id(),
                 labels: with_process_labels(self.request.labels.clone()),
                 ..self.request.clone()
             };
@@ -437,18 +436,9 @@ impl Candidate {
                 }
             };
 
-            // Session reports do not list an untracked candidacy, so it needs its own stream.
-            let mut stream =
-                (!acquisition.is_tracked()).then(|| Campaign::new(&identity.session, request.clone()));
-            let election = async {
-                match &mut stream {
-                    Some(stream) => stream.elected(deadline).await,
-                    None => self.stand(&acquisition, request.clone(), wait).await,
-                }
-            };
             let elected = tokio::select! {
                 biased;
-                elected = election => elected?,
+                elected = self.stand(&acquisition, request.clone(), wait) => elected?,
                 never = follow_rank => match never {},
             };
 
@@ -456,14 +446,10 @@ impl Candidate {
             if let Some(elected) = elected
                 && let Ok(held) = acquisition.accept(elected.token, elected.guard)
             {
-                if let Some(stream) = stream {
-                    acquisition.follow(stream.follow(held.clone()));
-                }
                 return Ok(Some(Leadership::new(held, elected.epoch, acquisition)));
             }
 
             // Either the deadline has passed, or the server has ended the candidacy.
-            drop(stream);
             identity.session.check()?;
             acquisition.discard().await;
             if Moment::now() >= deadline {

@@ -27,7 +27,6 @@ use crate::connection::error::Error;
 use crate::holder::acquisition::{ACQUISITION_ENDED, Acquisition, Identity, Kind};
 use crate::holder::held::Held;
 use crate::holder::session::{Session, with_process_labels};
-use crate::holder::untracked;
 use crate::holder::waiter::{ReplaceableSession, SessionSource, Wait};
 
 /// Maximum time that one request waits for the grant; then another one is sent. This bounds the
@@ -230,7 +229,7 @@ impl Lock {
                 Ok(Some(grant)) => {
                     // `accept` fails if the grant has ended before the response arrived.
                     if let Ok(held) = acquisition.accept(grant.token, grant.guard) {
-                        return Ok(Some(Locked::new(acquisition, held)));
+                        return Ok(Some(Locked { held, acquisition, unconfirmed: None }));
                     }
                 }
                 Ok(None) => {
@@ -291,8 +290,7 @@ impl Lock {
             match response {
                 Ok(mut response) => match response.outcome() {
                     Outcome::Granted => {
-                        acquisition.is_owner_reusable =
-                            acquisition.is_tracked() && attempts.into_inner() == 1;
+                        acquisition.is_owner_reusable = attempts.into_inner() == 1;
                         return Ok(response.grants.pop());
                     }
                     Outcome::Queued | Outcome::Unspecified if has_time => {}
@@ -323,7 +321,7 @@ impl Lock {
             delay_s: self.delay_s,
             keep_place: Moment::now() < deadline,
             labels: with_process_labels(self.labels.clone()),
-            acquisition_id: acquisition.wire_id(),
+            acquisition_id: acquisition.id(),
             notify: false,
             has_deadline: deadline < Moment::now().after(Duration::MAX),
         }
@@ -359,14 +357,6 @@ impl Deref for Locked {
 }
 
 impl Locked {
-    /// Wraps a new grant. If session reports do not cover the grant, spawns a task to watch it.
-    fn new(mut acquisition: Acquisition, held: Held) -> Locked {
-        if !acquisition.is_tracked() {
-            acquisition.follow(untracked::follow_lock(held.clone()));
-        }
-        Locked { held, acquisition, unconfirmed: None }
-    }
-
     /// Returns the handle that [`Lock::run`] passes to the holder's code.
     pub fn held(&self) -> Held {
         self.held.clone()

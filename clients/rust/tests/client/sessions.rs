@@ -5,11 +5,39 @@ use std::time::Duration;
 
 use tenure_client::{Client, Error, Loss, Options, Session, State};
 
+use crate::fixture::grpc_proxy::{GrpcProxy, Opens, Streams};
 use crate::fixture::proxy::{Mode, Proxy};
 use crate::fixture::{Cluster, TIMEOUT, wait_until};
 
 /// Short, but long enough for the server's election timeout.
 const TTL: Duration = Duration::from_secs(5);
+
+#[tokio::test]
+async fn cluster_that_does_not_track_acquisitions_is_refused() {
+    let cluster = Cluster::single();
+    let proxy = GrpcProxy::start_with(cluster.endpoint(), Streams::Refused, Opens::Untracked).await;
+    let client = Client::connect(&proxy.endpoint).unwrap();
+
+    for error in [client.session(TTL).await.err(), client.lock("x").try_acquire().await.err()] {
+        let error = error.expect("the cluster was accepted");
+        assert_eq!(error.reason(), "UNTRACKED");
+        assert_eq!(error.to_string(), "the cluster does not track acquisitions; upgrade all its members");
+    }
+}
+
+#[tokio::test]
+async fn plain_lease_is_renewed_but_gets_no_grant() {
+    let cluster = Cluster::single();
+    let proxy = GrpcProxy::start_with(cluster.endpoint(), Streams::Refused, Opens::Unimplemented).await;
+    let client = Client::connect(&proxy.endpoint).unwrap();
+
+    let session = client.session(TTL).await.unwrap();
+    wait_for_renewal(&session, TTL).await;
+    client.kv().put("leased", "").lease(session.id()).await.unwrap();
+
+    let error = client.lock("x").session(&session).try_acquire().await.err().expect("the lock was granted");
+    assert_eq!(error.to_string(), "the server has no Sessions service, which locks and elections need");
+}
 
 #[tokio::test]
 #[ignore = "takes too long for the default run"]
