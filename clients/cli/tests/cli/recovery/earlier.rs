@@ -1,11 +1,25 @@
 //! Recoveries that an earlier version, or a crash, has left unfinished.
+//! `version-0.2/README.md` describes the stored data.
 
+use std::net::{Ipv4Addr, TcpListener};
+use std::path::Path;
+use std::process::Command;
+
+use tempfile::TempDir;
 use tenure_harness::{Launch, earlier_level, earlier_program};
 
 use super::*;
 
-/// The feature level of version 0.3.0.
-const LEVEL_OF_0_3: u32 = 6;
+/// Unpacks an archive that version 0.2.0 wrote.
+fn unpack(name: &str) -> TempDir {
+    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cli/recovery/version-0.2").join(name);
+    let home = tempfile::tempdir().unwrap();
+
+    let mut tar = Command::new("tar");
+    tar.args(["-x", "-z", "--no-same-owner", "-f"]).arg(&archive);
+    assert!(tar.current_dir(&home).status().unwrap().success(), "cannot unpack {}", archive.display());
+    home
+}
 
 /// Turns a restored directory into one of version 0.2.0, which wrote no such file.
 fn forget_seed_file(member: &Server) {
@@ -86,12 +100,7 @@ async fn earlier_release_runs_on_a_restore_and_its_upgrade_keeps_the_history() {
 #[ignore = "needs an earlier tenured in TENURE_EARLIER"]
 async fn late_member_joins_the_restored_cluster_of_an_earlier_release() {
     let earlier = Server::start_program(earlier_program());
-    let backup = save(&earlier);
-    let mut members = restore(&backup, 3, &[]).members;
-    let is_before_0_3 = earlier_level() < LEVEL_OF_0_3;
-    if is_before_0_3 {
-        members.iter().for_each(forget_seed_file);
-    }
+    let mut members = restore(&save(&earlier), 3, &[]).members;
     members[..2].iter_mut().for_each(|member| member.launch.program = earlier_program());
     start_all(&mut members[..2]);
     client(&members[0]).put("key", "value", 0).await;
@@ -99,10 +108,6 @@ async fn late_member_joins_the_restored_cluster_of_an_earlier_release() {
     members[2].restart();
     assert_eq!(cluster_id(&members[2]), cluster_id(&members[0]));
     assert_eq!(client(&members[2]).get_all().await.kvs, client(&members[0]).get_all().await.kvs);
-
-    members[2].kill();
-    let warnings = restore_in_place(&members[2], &backup, &[]);
-    assert_eq!(warnings.contains("--revision-skip=microseconds"), is_before_0_3, "{warnings}");
 }
 
 #[tokio::test]
@@ -120,24 +125,49 @@ async fn earlier_release_runs_on_a_recovered_directory_whose_level_is_held() {
     assert!(token(&server) > previous);
 }
 
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
+async fn late_member_joins_the_restored_cluster_of_version_0_2() {
+    const CLUSTER_ID: u64 = 0x825f_4c32_c16f_b4c3;
+    const PEER_PORT: u16 = 2480;
+    const HOSTS: [Ipv4Addr; 3] =
+        [Ipv4Addr::new(127, 0, 2, 1), Ipv4Addr::new(127, 0, 2, 2), Ipv4Addr::new(127, 0, 2, 3)];
+
+    // The data fixes the peer URLs, so concurrent runs of this test take turns.
+    let _turn = eventually("the peer URLs", TIMEOUT, || TcpListener::bind((HOSTS[0], PEER_PORT + 1)).ok());
+    let home = unpack("restored.tar.gz");
+    let mut cluster = Cluster::configured(3, |number, launch| {
+        launch.data_dir = home.path().join(&launch.name);
+        launch.host = HOSTS[number];
+        launch.peer_port = PEER_PORT;
+    });
+
+    start_all(&mut cluster.members[..2]);
+    cluster.members[2].restart();
+
+    let found =
+        Client::connect(&format!("{}:{}", HOSTS[2], cluster.members[2].launch.client_port)).get_all().await;
+    assert_eq!(found.header.unwrap().cluster_id, CLUSTER_ID);
+    let pairs: Vec<_> = found.kvs.iter().map(|pair| (&pair.key[..], &pair.value[..])).collect();
+    assert_eq!(pairs, [(&b"key"[..], &b"value"[..])]);
+}
+
 #[test]
-#[ignore = "needs an earlier tenured in TENURE_EARLIER"]
-fn member_starts_on_the_log_that_aborted_an_earlier_release() {
-    let mut server = Server::start_program(earlier_program());
+fn restore_of_a_backup_of_version_0_2_warns_of_tokens_in_microseconds() {
+    let home = unpack("restored.tar.gz");
+    let [backup, data_dir] = ["backup.db", "new"].map(|name| home.path().join(name).display().to_string());
+
+    let output = crate::fixture::tenure(&["snapshot", "restore", &backup, "--data-dir", &data_dir]);
+    assert!(output.status.success(), "{output:?}");
+    let warnings = String::from_utf8(output.stderr).unwrap();
+    assert!(warnings.contains("--revision-skip=microseconds"), "{warnings}");
+}
+
+#[test]
+fn member_starts_on_the_log_that_aborted_version_0_2() {
+    let home = unpack("aborted.tar.gz");
+    let server = Server::start_as(Launch::single_member(Launch::program_under_test(), home.path()), home);
+
     let longest = "n".repeat(65_534);
-    run_ok(&["role", "add", &longest, "--endpoints", &server.endpoint()]);
-    crate::fixture::tenure(&["role", "add", &format!("{longest}n"), "--endpoints", &server.endpoint()]);
-
-    // A release build aborts. In a debug build, only the store's thread ends. Version 0.3.0 refuses
-    // the name instead.
-    if earlier_level() < LEVEL_OF_0_3 {
-        eventually("the earlier release's panic", TIMEOUT, || {
-            server.log().contains("65535 bytes").then_some(())
-        });
-    }
-    server.kill();
-
-    server.launch.program = Launch::program_under_test();
-    server.restart();
     assert_eq!(call(&server, "/v3/auth/role/list", "{}")["roles"], serde_json::json!([longest]));
 }
