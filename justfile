@@ -105,7 +105,7 @@ bench etcd="etcd" *flags:
 # Uses three members for an hour, and fails if their costs keep rising; see bench/README.md.
 age *flags:
     cargo build --release --workspace --bin tenured --bin tenure --bin tenure-bench
-    target/release/tenure-bench age --server 'target/release/tenured --compact-when-full' \
+    target/release/tenure-bench age --server target/release/tenured \
         --cli target/release/tenure --dir target {{ flags }}
 
 # Compares locks with etcd, ZooKeeper and Redis through their Go libraries: throughput, distance and hangs; see bench/README.md.

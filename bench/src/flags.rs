@@ -36,7 +36,7 @@ Examples:
   tenure-bench login --user root:PASSWORD --clients 2000 --total 2000
   tenure-bench idle --what watchers --count 100000 --server-pid $(pidof etcd)
   tenure-bench bystander --a etcd --b tenured --jobs list,delete-prefix
-  tenure-bench age --server 'tenured --compact-when-full' --dir /var/tmp
+  tenure-bench age --server tenured --dir /var/tmp
   tenure-bench compare --help";
 
 /// Generates load on an etcd v3 endpoint and reports throughput, latency, and server CPU and memory.

@@ -136,7 +136,6 @@ spec:
             - --peer-skip-client-san-verification=true
             # Otherwise the history grows until the quota is used up.
             - --auto-compaction-retention=24h
-            - --compact-when-full=true
           env:
             - name: POD_NAME
               valueFrom:

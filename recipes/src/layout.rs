@@ -51,4 +51,12 @@ impl InternalKey {
             _ => return None,
         })
     }
+
+    /// Returns whether this is a holder key, whose creation revision is a fencing token.
+    pub fn is_holder(&self) -> bool {
+        matches!(
+            self,
+            InternalKey::Lock(_, LockKey::Holder { .. }) | InternalKey::Election(_, ElectionKey::Leader(_))
+        )
+    }
 }

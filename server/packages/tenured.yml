@@ -10,5 +10,3 @@ data-dir: /var/lib/tenure/data
 # write less than about 10 kB/s.
 auto-compaction-mode: periodic
 auto-compaction-retention: 1h
-# If the history does not fit, its oldest part is compacted early, so that writes continue.
-compact-when-full: true

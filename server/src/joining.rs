@@ -1,7 +1,7 @@
 //! Determines the identity of a member without data. The member asks the addresses in
-//! `--initial-cluster` which cluster runs there ([`Survey`]). Then it founds a cluster with the
-//! others, joins theirs, or fails with the reason. While one of them has recovered data, it waits
-//! for that member to found the cluster.
+//! `--initial-cluster` which cluster runs there ([`Survey`]). Then it joins that cluster, or fails
+//! with the reason. If all of them are empty, one draws a cluster id, which the others adopt. While
+//! one of them has recovered data, it waits for that member to found the cluster.
 //!
 //! A running cluster that waits for an added member at this member's peer URLs is joined, whatever
 //! else the flags say. A replaced member therefore needs no change of its flags.
@@ -24,7 +24,7 @@ use tenure_data::founding::{self, Candidate, Data, Decision, Search, Wait};
 use tenure_data::ids::{ClusterId, MemberId};
 use tenure_data::urls::{Address, Url};
 use tenure_grpc::internal::joining_client::JoiningClient;
-use tenure_proto::internal::{ClusterDescription, DescribeRequest, StoredMember, Timeline};
+use tenure_proto::internal::{ClusterDescription, DescribeRequest, StoredMember, Timeline, Vacancy};
 
 use crate::config::ClusterState;
 use crate::peers;
@@ -66,10 +66,11 @@ pub enum Error {
     )]
     LogLost(MemberId),
     #[error(
-        "cannot join as the new member {member}: {} contains the Raft log of an earlier member; empty that directory",
-        dir.display()
+        "the data directory is empty, but {} contains the Raft log of an earlier member; check --data-dir and its \
+         mount, or move that log aside to start as a new member",
+        .0.display()
     )]
-    ForeignLog { member: MemberId, dir: PathBuf },
+    ForeignLog(PathBuf),
     #[error("cannot read or store INCARNATIONS in {}: {reason}; check the disk and the permissions", dir.display())]
     Storage { dir: PathBuf, reason: String },
     #[error("{0}")]
@@ -80,9 +81,8 @@ pub enum Error {
     )]
     Removed(MemberId),
     #[error(
-        "cluster {found} runs at {urls}, but the flags describe cluster {expected}; to join the running one, first add this member \
-         (tenure member add), or only start it again if that cluster has just been recovered; to bootstrap a \
-         new one, remove these URLs from --initial-cluster"
+        "cluster {found} runs at {urls}, but this member is a founder of cluster {expected}; to join the running one, \
+         start this member with an empty --data-dir, after `tenure member add` unless that cluster lists it"
     )]
     AnotherCluster { found: ClusterId, expected: ClusterId, urls: String },
     #[error(
@@ -138,11 +138,21 @@ impl Error {
     }
 }
 
+/// Settings for the case that this member founds a cluster.
+#[derive(Clone, Copy)]
+pub struct Founding {
+    /// A random number, which becomes the cluster's id.
+    pub random: u64,
+    /// Time in which former peers can call a member whose list names only itself.
+    pub sole_wait: Duration,
+}
+
 /// Decides the identity of a member without data by querying the other members. Also returns the
 /// timeline of its cluster, if that has one. In the state `existing`, gives up after `ATTEMPTS_MAX`.
 pub async fn resolve_identity(
     bootstrap: &Bootstrap,
     state: ClusterState,
+    founding: Founding,
     survey: Survey<'_>,
 ) -> Result<(Identity, Option<Timeline>), Error> {
     let candidate = Candidate {
@@ -154,20 +164,13 @@ pub async fn resolve_identity(
     };
 
     if state == ClusterState::New {
-        let (decision, responses) = survey.decide(&candidate, Duration::ZERO).await;
+        let (decision, responses) = survey.decide_without_data(&candidate, founding.sole_wait).await;
         let descriptions = relevant_descriptions(&decision, responses);
-        let identity = founder_or_assigned_identity(bootstrap, &descriptions)?;
-
-        // From here on, a seed must not count this member as free.
-        if decision == Decision::Found {
-            let Identity { cluster, member, .. } = identity;
-            survey.port.announce(ClusterDescription {
-                cluster: cluster.0,
-                member: member.0,
-                ..Default::default()
-            });
-        }
-        return Ok(with_timeline(identity, descriptions));
+        let identity = match decision {
+            Decision::Found => bootstrap.founder_identity(ClusterId(founding.random.max(1))),
+            _ => assigned_identity(bootstrap, &descriptions)?,
+        };
+        return Ok(adopt(identity, descriptions, &survey));
     }
 
     let is_patient = state == ClusterState::Wait;
@@ -175,6 +178,7 @@ pub async fn resolve_identity(
         return Err(Error::NoPeers);
     }
 
+    survey.offer(Vacancy::Joiner);
     let mut search = Search::new(candidate, false);
     let mut attempts = 0;
     let mut delay = Duration::ZERO;
@@ -194,16 +198,29 @@ pub async fn resolve_identity(
                 survey.readiness.set_waiting(error);
                 attempts += 1;
             }
-            (_, result) => return Ok(with_timeline(result?, descriptions)),
+            (_, result) => return Ok(adopt(result?, descriptions, &survey)),
         }
 
         delay = RETRY_DELAY;
     }
 }
 
-/// Adds the timeline of the member's cluster. Of several copies, takes one that names the replaced
-/// clusters, because seeds may differ in that.
-fn with_timeline(identity: Identity, descriptions: Vec<ClusterDescription>) -> (Identity, Option<Timeline>) {
+/// Announces the member's decision, and adds the timeline of its cluster. Of several copies, takes one
+/// that names the replaced clusters, because seeds may differ in that.
+fn adopt(
+    identity: Identity,
+    descriptions: Vec<ClusterDescription>,
+    survey: &Survey<'_>,
+) -> (Identity, Option<Timeline>) {
+    // From here on, no other member may count this one as free. Only a founder's list cannot be outdated.
+    survey.port.announce(ClusterDescription {
+        cluster: identity.cluster.0,
+        member: identity.member.0,
+        token: identity.token.clone(),
+        members: if identity.origin == Origin::Founded { identity.first_member_list() } else { Vec::new() },
+        ..ClusterDescription::default()
+    });
+
     let timelines = descriptions.into_iter().filter_map(|description| description.timeline);
     let copies = timelines.filter(|timeline| timeline.cluster == identity.cluster.0);
     let timeline = copies.max_by_key(|timeline| timeline.replaced.len());
@@ -234,33 +251,6 @@ async fn describe(
         Ok(Err(status)) => Err(status.message().to_owned()),
         Err(_) => Err("timed out".to_owned()),
     }
-}
-
-/// Returns the identity of a member that was started with `--initial-cluster-state=new`: that of a
-/// founder, unless a running cluster has added a member with the same peer URLs.
-fn founder_or_assigned_identity(
-    bootstrap: &Bootstrap,
-    responses: &[ClusterDescription],
-) -> Result<Identity, Error> {
-    // A founder's id follows from its peer URLs and the token. An added member has another one.
-    let was_added = newest_cluster(responses).is_some_and(|cluster| {
-        let founder_id = MemberId::at_bootstrap(local_urls(bootstrap), &cluster.token);
-        find_local_id(bootstrap, cluster).is_ok_and(|id| id != founder_id)
-    });
-    if was_added {
-        return assigned_identity(bootstrap, responses);
-    }
-
-    let identity = bootstrap.founder_identity();
-    check_may_bootstrap(&identity, responses)?;
-    Ok(identity)
-}
-
-/// Checks that this member may bootstrap: no peer belongs to another cluster or has seen this
-/// member start before.
-fn check_may_bootstrap(identity: &Identity, responses: &[ClusterDescription]) -> Result<(), Error> {
-    responses.iter().try_for_each(|response| check_cluster(identity.cluster, response))?;
-    responses.iter().try_for_each(|response| check_first_start(identity, None, response))
 }
 
 /// Checks that a peer belongs to the expected cluster, or has no membership yet.
@@ -320,11 +310,14 @@ fn assigned_identity(bootstrap: &Bootstrap, responses: &[ClusterDescription]) ->
 
     let member = find_local_id(bootstrap, cluster)?;
     let first_members = cluster.members.iter().map(|member| (member.id, member.peer_urls.clone())).collect();
+    // Until a member has started, each founder writes the first entry, so that any majority can elect.
+    let has_name = cluster.members.iter().any(|member| !member.name.is_empty());
+    let has_started = has_name || cluster.applied > 0 || cluster.timeline.is_some();
     let identity = Identity {
         cluster: ClusterId(cluster.cluster),
         member,
         token: cluster.token.clone(),
-        origin: Origin::Joined,
+        origin: if has_started { Origin::Joined } else { Origin::Founded },
         first_members,
     };
 
@@ -462,30 +455,27 @@ mod tests {
     }
 
     #[test]
-    fn initial_member_joins_only_if_it_was_added_again() {
-        let flags = flags("b", "t");
-        let founder = flags.founder_identity();
-        let running = |cluster, id, name| description(cluster, vec![member(1, "a", A), member(id, name, B)]);
-        let resolve = |responses: &[ClusterDescription]| founder_or_assigned_identity(&flags, responses);
+    fn member_is_a_founder_only_until_one_has_started() {
+        let origin = |applied, name| {
+            let members = vec![member(1, name, A), member(2, "", B)];
+            let cluster = ClusterDescription { applied, ..description(5, members) };
+            assigned_identity(&flags("b", "t"), &[cluster]).expect("b is listed").origin
+        };
 
-        let late = running(founder.cluster.0, founder.member.0, "");
-        assert_eq!(resolve(&[late]), Ok(founder.clone()));
-        let misconfigured = resolve(&[running(5, founder.member.0, "")]);
-        assert!(matches!(misconfigured, Err(Error::AnotherCluster { .. })), "{misconfigured:?}");
+        assert_eq!(
+            [origin(0, ""), origin(0, "a"), origin(2, "")],
+            [Origin::Founded, Origin::Joined, Origin::Joined]
+        );
+    }
 
-        // The flags give another cluster id after a restore, or if they list added members.
-        for cluster in [founder.cluster.0, 5] {
-            let lagging = ClusterDescription { applied: 1, ..running(cluster, founder.member.0, "b") };
-            let joined = resolve(&[running(cluster, 2, ""), lagging]).expect("b was added");
-            assert_eq!((joined.cluster.0, joined.member.0, joined.origin), (cluster, 2, Origin::Joined));
-
-            assert_eq!(resolve(&[running(cluster, 2, "b")]), Err(Error::AlreadyBootstrapped(MemberId(2))));
-        }
-
-        // The replacement registered its log, and lost it before it published its name.
-        let mut registered = running(founder.cluster.0, 2, "");
-        registered.incarnations.insert(2, 77);
-        assert_eq!(resolve(&[registered]), Err(Error::AlreadyBootstrapped(MemberId(2))));
+    #[test]
+    fn member_that_lost_its_log_before_it_published_its_name_is_refused() {
+        let mut cluster = description(5, vec![member(1, "a", A), member(2, "", B)]);
+        cluster.incarnations.insert(2, 77);
+        assert_eq!(
+            assigned_identity(&flags("b", "t"), &[cluster]),
+            Err(Error::AlreadyBootstrapped(MemberId(2)))
+        );
     }
 
     #[test]
@@ -509,34 +499,5 @@ mod tests {
         let mut new = description(5, vec![member(1, "a", A), member(2, "", B), member(3, "c", C)]);
         new.applied = 8;
         assert!(assigned_identity(&flags("b", "t"), &[old, new]).is_ok());
-    }
-
-    #[test]
-    fn bootstrap_refuses_known_removed_and_foreign_members() {
-        let flags = bootstrap("a", &[("a", A), ("b", B)], "t");
-        let identity = flags.founder_identity();
-        let [local_id, other] = ["a", "b"].map(|name| flags.member_ids()[name].0);
-        let cluster = identity.cluster.0;
-        let running =
-            |local_name| description(cluster, vec![member(local_id, local_name, A), member(other, "b", B)]);
-
-        assert_eq!(check_may_bootstrap(&identity, &[]), Ok(()));
-        assert_eq!(check_may_bootstrap(&identity, &[description(1, Vec::new())]), Ok(()));
-        assert_eq!(check_may_bootstrap(&identity, &[running("")]), Ok(()));
-
-        let wiped =
-            check_may_bootstrap(&identity, &[running("a")]).expect_err("the member has started before");
-        assert!(
-            wiped
-                .to_string()
-                .starts_with(&format!("member {} has already been bootstrapped", identity.member))
-        );
-
-        let foreign = check_may_bootstrap(&identity, &[description(1, vec![member(other, "b", B)])]);
-        assert!(matches!(foreign, Err(Error::AnotherCluster { .. })), "{foreign:?}");
-
-        let mut after_removal = description(cluster, vec![member(other, "b", B)]);
-        after_removal.removed = vec![local_id];
-        assert_eq!(check_may_bootstrap(&identity, &[after_removal]), Err(Error::Removed(identity.member)));
     }
 }

@@ -51,6 +51,7 @@ pub mod registry;
 mod renewal;
 mod startup;
 mod sweeper;
+mod token_clock;
 mod tracking;
 mod watches;
 mod writer;
@@ -67,7 +68,9 @@ use tenure_proto::internal::MemberPublish;
 use tenure_proto::internal::command::Operation;
 use tenure_recipes::{Root, election, lock, v2};
 use tenure_state::level::OLDEST;
+use tenure_state::raise::Skip;
 use tenure_state::{Effect, LessorLimits, Machine, Position};
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 pub use crate::raft::View;
@@ -103,6 +106,7 @@ use forwarding::{PendingProposals, RemoteReadIndex};
 use leases::SharedLessor;
 use quota::WhenFull;
 use reconciler::{Recipe, Recipes, Reconciler};
+use token_clock::TokenClock;
 
 /// Configuration of a node.
 pub struct Settings {
@@ -124,6 +128,7 @@ pub struct Settings {
     /// Highest feature level that this member lets the cluster reach.
     pub feature_level_max: u32,
     pub leader_priority: u32,
+    pub revision_skip: Skip,
     pub lessor: LessorLimits,
     pub sweep: Pace,
     /// Maximum size of the newest values that are kept in memory, in bytes.
@@ -217,6 +222,7 @@ pub struct Node {
     pub levels: Levels,
     pub meters: Arc<Meters>,
     pub readiness: Readiness,
+    token_clock: Arc<TokenClock>,
     tasks: JoinSet<()>,
 }
 
@@ -287,11 +293,9 @@ impl Node {
 
         // Load the state. Its listeners must exist before Raft replays the log.
         let machine = load_machine(store.clone(), settings.record_bytes_max).await?;
-        let pending = Arc::new(PendingProposals::new(
-            member_id.0,
-            settings.first_proposal_number,
-            timeout.as_millis() as u64,
-        ));
+        let timeout_ms = timeout.as_millis() as u64;
+        let pending =
+            Arc::new(PendingProposals::new(member_id.0, settings.first_proposal_number, timeout_ms));
         let view = Arc::new(View::new(machine, store));
         let recorder = Recorder::new(view.clone(), clock.clone(), &settings);
         let (sweeper, sweeper_task) = Sweeper::new(view.clone(), recorder.clone(), settings.sweep);
@@ -329,14 +333,12 @@ impl Node {
             consensus: consensus.clone(),
             internal_bytes_max: internal_bytes_max(settings.quota_bytes_max),
         };
+        let members =
+            Members::new(membership, consensus.clone(), clock.clone(), membership_settings(&settings));
 
         let mut node = Node {
-            members: Members::new(
-                membership,
-                consensus.clone(),
-                clock.clone(),
-                membership_settings(&settings),
-            ),
+            token_clock: new_token_clock(&settings, &compactor, &members),
+            members,
             levels: Levels::new(view.clone(), peers.clone(), settings.feature_level_max),
             quota: new_quota(&settings, &compactor, &sweeper),
             reader: Reader::new(view.clone(), read_index.clone()),
@@ -450,6 +452,7 @@ impl Node {
             clock: self.clock.clone(),
             authorizer: self.authorizer(),
             forfeitures: renewal::Forfeitures::default(),
+            token_clock: self.token_clock.clone(),
             cluster_id: self.peers.cluster().0,
         }))
     }
@@ -531,6 +534,17 @@ fn new_quota(settings: &Settings, compactor: &Compactor, sweeper: &Sweeper) -> Q
     Quota::new(compactor.view.clone(), compactor.writer.clone(), settings.member.0, bytes_max, when_full)
 }
 
+fn new_token_clock(settings: &Settings, compactor: &Compactor, members: &Members) -> Arc<TokenClock> {
+    Arc::new(TokenClock {
+        view: compactor.view.clone(),
+        writer: compactor.writer.clone(),
+        members: members.clone(),
+        leadership: compactor.consensus.leadership(),
+        skip: settings.revision_skip,
+        turn: Semaphore::new(1),
+    })
+}
+
 fn write_limits(settings: &Settings) -> Limits {
     Limits {
         request_bytes_max: settings.request_bytes_max,
@@ -544,6 +558,7 @@ fn membership_settings(settings: &Settings) -> members::ChangeSettings {
     members::ChangeSettings {
         rules: settings.membership,
         token: settings.token.clone(),
+        founders: settings.founders.clone(),
         election_timeout: settings.election,
         timeout: write_limits(settings).timeout,
     }

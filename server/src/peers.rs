@@ -29,7 +29,7 @@ use crate::transport::net::Net;
 use crate::transport::traffic::Traffic;
 use dialer::Dialer;
 pub use foreign::ForeignCalls;
-use incarnations::Incarnations;
+use incarnations::{Incarnations, Stage};
 pub use port::Port;
 pub use silence::Accepted;
 use standby::LaneState;
@@ -370,6 +370,10 @@ impl Peers {
 
         if cluster != self.table.cluster {
             self.table.foreign_calls.record(cluster, caller);
+            if target == self.table.local_id && self.is_sole_founder() {
+                // The caller's cluster has grown from this member, which has since lost its data.
+                self.table.incarnations.set_stage(Stage::Refused);
+            }
             if !self
                 .timeline()
                 .is_some_and(|timeline| replaces(timeline, self.table.local_id, cluster, target))
@@ -392,6 +396,11 @@ impl Peers {
         }
 
         Ok(caller)
+    }
+
+    /// Returns whether this is the only member of a cluster that no seed has founded.
+    fn is_sole_founder(&self) -> bool {
+        self.timeline().is_none() && self.table.entries.lock().keys().eq([&self.table.local_id.0])
     }
 }
 

@@ -15,6 +15,8 @@ mod new_cluster;
 mod priority;
 mod replication;
 mod rpcs;
+mod stand_in;
 pub mod support;
+mod tokens;
 mod upgrade;
 mod wildcards;

@@ -34,7 +34,10 @@ async fn every_activity_works_through_restarts_and_a_young_cluster_is_not_level(
 #[tokio::test]
 #[ignore = "takes too long for the default run"]
 async fn aged_comparison_exceeds_the_quota_unless_it_compacts() {
-    let server = format!("'{}' --quota-backend-bytes 32MiB", Launch::program_under_test().display());
+    let server = format!(
+        "'{}' --quota-backend-bytes 32MiB --compact-when-full=false",
+        Launch::program_under_test().display()
+    );
     let run = async |history: &str| {
         let mut command = bench(
             "compare --age 40MiB --workloads put --clients 1 --rounds 2 --duration 2s --warmup 0s --json",

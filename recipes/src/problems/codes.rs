@@ -119,8 +119,8 @@ codes! {
     HostDrainIncomplete "host-drain-incomplete" Warning Host
         "start replacements elsewhere and repeat `tenure drain --host`, or run `tenure undrain --host {}`";
     LowSpace "low-space" Warning Cluster
-        "delete keys and run `tenure compact REVISION`, set --auto-compaction-retention and \
-         --compact-when-full, or raise --quota-backend-bytes";
+        "delete keys and run `tenure compact REVISION`, remove --compact-when-full=false, or \
+         raise --quota-backend-bytes";
     LowDiskSpace "low-disk-space" Warning Member
         "delete old backups and lower --keep, or enlarge the disk; a member stops when its disk is full";
     UnreclaimedSpace "unreclaimed-space" Warning Member

@@ -61,7 +61,7 @@ export class History {
   }
 
   /**
-   * Never fails, so that the rest of a page also works without a leader and with an earlier version.
+   * Never fails, so that the rest of a page also works without a leader.
    *
    * @param {AbortSignal | undefined} signal
    */

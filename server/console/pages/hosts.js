@@ -137,7 +137,7 @@ function hostsPage(context, title, isShown, view) {
 }
 
 /**
- * Returns the kept drains that the user may read. Earlier versions refuse the call, and have none.
+ * Returns the kept drains that the user may read.
  *
  * @param {Context} context
  * @param {Inventory} inventory

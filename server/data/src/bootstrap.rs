@@ -92,20 +92,15 @@ impl Bootstrap {
         self.members.iter().map(|(name, urls)| (name.as_str(), id(urls))).collect()
     }
 
-    /// Computes the ID of a new cluster from its initial members.
-    pub fn cluster_id(&self) -> ClusterId {
-        ClusterId::from_members(&self.member_ids().into_values().collect::<Vec<_>>())
-    }
-
-    /// Returns this member's identity as an initial member of a new cluster.
-    pub fn founder_identity(&self) -> Identity {
+    /// Returns this member's identity as an initial member of the new `cluster`.
+    pub fn founder_identity(&self, cluster: ClusterId) -> Identity {
         let ids = self.member_ids();
         let to_strings = |urls: &Vec<Url>| urls.iter().map(Url::to_string).collect();
         let first_members =
             self.members.iter().map(|(name, urls)| (ids[name.as_str()].0, to_strings(urls))).collect();
 
         Identity {
-            cluster: self.cluster_id(),
+            cluster,
             member: *ids.get(self.name.as_str()).expect("`members` includes this member"),
             token: self.token.clone(),
             origin: Origin::Founded,

@@ -11,7 +11,8 @@
 //! | a seed with other data or other members; for an empty member, any seed | waits |
 //! | a cluster that expects it | joins |
 //! | any other cluster, and it has no keys itself | refuses; after `tenure init`, waits |
-//! | a majority of its members without a cluster, and no equal seed with a lower URL | founds one |
+//! | as a seed: a majority of its members without a cluster, and no equal seed with a lower URL | founds one |
+//! | all its members empty, a majority of them willing to found, and none of those with a lower URL | founds one |
 //! | anything else | waits |
 //!
 //! A cluster *expects* a member that it lists and has never seen. It expects a seed only if it began
@@ -26,7 +27,7 @@ mod search;
 use std::collections::BTreeSet;
 use std::fmt;
 
-use tenure_proto::internal::{ClusterDescription, Node, SeedDescription, StoredMember, Timeline};
+use tenure_proto::internal::{ClusterDescription, Node, SeedDescription, StoredMember, Timeline, Vacancy};
 
 use crate::ids::{ClusterId, MemberId};
 
@@ -105,6 +106,15 @@ pub enum Wait {
     Inviting,
     /// This empty member may not found a cluster, and sees none.
     Cluster,
+    /// The empty member at this address is to found the cluster, or has not agreed to that yet.
+    Member(Address),
+    /// This empty member gets calls that are meant for a member of this cluster.
+    Called(ClusterId),
+    /// Not all members are known to be empty. The others are silent, or belong to a cluster.
+    AllEmpty {
+        silent: Vec<Address>,
+        taken: Vec<(Address, ClusterId)>,
+    },
     /// This seed is from `tenure init`, but the member at this address has the data of a cluster.
     ExistingData(Address, ClusterId),
     /// The cluster responds only at this address, which is not in its own list.
@@ -119,7 +129,7 @@ pub enum Wait {
         ours: Vec<Address>,
         theirs: Vec<Address>,
     },
-    /// Too few members are free. The others are silent, or belong to a cluster.
+    /// Too few members are free for this seed. The others are silent, or belong to a cluster.
     Majority {
         silent: Vec<Address>,
         taken: Vec<(Address, ClusterId)>,
@@ -264,27 +274,51 @@ impl Candidate {
     fn count_free_members(&self, responses: &[Response]) -> Decision {
         let mut silent = Vec::new();
         let mut taken = Vec::new();
-        let mut founder = &self.address;
+        let mut free = Vec::new();
         for address in self.members.iter().filter(|address| **address != self.address) {
-            let Some(response) = responses.iter().find(|response| response.address == *address) else {
-                silent.push(address.clone());
-                continue;
-            };
-
-            // Empty members found their cluster together, so one that has begun is taken only for a seed.
-            let cluster = ClusterId(response.description.cluster);
-            if cluster.0 != 0 && !matches!(self.data, Data::Empty) {
-                taken.push((address.clone(), cluster));
-            } else if response.description.seed.is_some() && address.precedes(founder) {
-                founder = address;
+            match responses.iter().find(|response| response.address == *address) {
+                None => silent.push(address.clone()),
+                Some(response) if response.description.cluster == 0 => free.push(response),
+                Some(response) => taken.push((address.clone(), ClusterId(response.description.cluster))),
             }
         }
 
-        let free = self.members.len() - silent.len() - taken.len();
-        if 2 * free <= self.members.len() {
-            return Decision::Wait(Wait::Majority { silent, taken });
+        match self.data {
+            Data::Empty if silent.is_empty() && taken.is_empty() => self.choose_empty_founder(&free),
+            // The only member with data may be among the silent ones.
+            Data::Empty => Decision::Wait(Wait::AllEmpty { silent, taken }),
+            _ if !self.is_majority_with(free.len()) => Decision::Wait(Wait::Majority { silent, taken }),
+            _ => self.defer(free.into_iter().filter(|other| other.description.seed.is_some()), Wait::Seed),
         }
-        if *founder == self.address { Decision::Found } else { Decision::Wait(Wait::Seed(founder.clone())) }
+    }
+
+    /// Decides for an empty member, to which all `others` have responded without a cluster.
+    fn choose_empty_founder(&self, others: &[&Response]) -> Decision {
+        let having =
+            |vacancy| others.iter().copied().filter(move |other| other.description.vacancy() == vacancy);
+        if let Some(undecided) = having(Vacancy::None).next() {
+            return Decision::Wait(Wait::Member(undecided.address.clone()));
+        }
+        if !self.is_majority_with(having(Vacancy::Founder).count()) {
+            return Decision::Wait(Wait::Cluster);
+        }
+        self.defer(having(Vacancy::Founder), Wait::Member)
+    }
+
+    fn is_majority_with(&self, others: usize) -> bool {
+        2 * (1 + others) > self.members.len()
+    }
+
+    /// Leaves the founding to the member with the lowest URL among `others` and this one.
+    fn defer<'a>(&self, others: impl Iterator<Item = &'a Response>, wait: fn(Address) -> Wait) -> Decision {
+        let founder =
+            others.fold(
+                &self.address,
+                |lowest, other| {
+                    if other.address.precedes(lowest) { &other.address } else { lowest }
+                },
+            );
+        if *founder == self.address { Decision::Found } else { Decision::Wait(wait(founder.clone())) }
     }
 
     /// Returns whether all members of the cluster to found have responded.
@@ -303,8 +337,7 @@ struct Cluster<'a> {
 }
 
 impl<'a> Cluster<'a> {
-    /// Groups responses by cluster. Omits a cluster of which no response lists members, because it
-    /// is still being founded.
+    /// Groups responses by cluster. Omits a cluster of which no response lists members.
     fn group(responses: &'a [Response]) -> Vec<Cluster<'a>> {
         let ids: BTreeSet<u64> = responses.iter().map(|response| response.description.cluster).collect();
         let cluster = |id: u64| {
@@ -411,24 +444,51 @@ impl fmt::Display for Wait {
                 Address::join(ours),
                 Address::join(theirs)
             ),
+            Wait::Member(address) => write!(
+                f,
+                "waiting for the member at {address} to create the cluster with this one; read its log or its \
+                 /readyz for what it waits for, and give all members the same --initial-cluster"
+            ),
+            Wait::Called(cluster) => write!(
+                f,
+                "this member has no data, but was called as a member of cluster {cluster}, so it does not create \
+                 a cluster; check --data-dir and its mount. If its data is lost, run `tenure member replace`; to \
+                 give up that cluster, stop its members and restart this one"
+            ),
+            Wait::AllEmpty { silent, taken } => {
+                f.write_str(
+                    "this member has no data and is waiting for all members of --initial-cluster, because it \
+                     creates a cluster only if they are all empty",
+                )?;
+                write_absentees(f, silent, taken)?;
+                f.write_str(
+                    ". If it had data, check --data-dir and its mount. For a first start with only a majority, \
+                     stop one member and run `tenure init` with its --data-dir",
+                )
+            }
             Wait::Majority { silent, taken } => {
                 f.write_str("this member has no cluster yet and is waiting for a quorum")?;
-                if !silent.is_empty() {
-                    let silent = Address::join(silent);
-                    write!(
-                        f,
-                        "; no response from {silent}: start the members there with the same \
-                         --initial-cluster, or check the network and the peer certificates"
-                    )?;
-                }
-                for (address, cluster) in taken {
-                    write!(
-                        f,
-                        "; {address} belongs to cluster {cluster}: stop it and move its data directory aside"
-                    )?;
-                }
-                Ok(())
+                write_absentees(f, silent, taken)
             }
         }
     }
+}
+
+fn write_absentees(
+    f: &mut fmt::Formatter<'_>,
+    silent: &[Address],
+    taken: &[(Address, ClusterId)],
+) -> fmt::Result {
+    if !silent.is_empty() {
+        let silent = Address::join(silent);
+        write!(
+            f,
+            "; no response from {silent}: start the members there with the same --initial-cluster, or check \
+             the network and the peer certificates"
+        )?;
+    }
+    for (address, cluster) in taken {
+        write!(f, "; {address} belongs to cluster {cluster}: stop it and move its data directory aside")?;
+    }
+    Ok(())
 }

@@ -1,5 +1,4 @@
-//! Ids of members and clusters, computed as in etcd, so that a cluster with the same flags has the
-//! same ids.
+//! Ids of members, which are computed as in etcd, and of clusters, which are random.
 
 use std::fmt;
 
@@ -29,24 +28,10 @@ impl fmt::Display for MemberId {
     }
 }
 
-/// Id of a cluster. Derived from its initial members, or drawn at random by a recovery. It is kept
-/// when the members change.
+/// Id of a cluster. It is drawn at random when the cluster is founded, and kept when the members
+/// change. 0 means no cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub u64);
-
-impl ClusterId {
-    /// Returns the id of a cluster with these initial members, in any order.
-    pub fn from_members(members: &[MemberId]) -> ClusterId {
-        let mut sorted = members.to_vec();
-        sorted.sort_unstable();
-
-        let mut hash = Sha1::new();
-        for member in sorted {
-            hash.update(member.0.to_be_bytes());
-        }
-        ClusterId(truncate_digest(&hash.finalize()))
-    }
-}
 
 impl fmt::Display for ClusterId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -79,24 +64,14 @@ mod tests {
     /// Values read from a running etcd 3.5.1.
     #[test]
     fn bootstrap_ids_match_etcd() {
-        let cases: [(&[&str], &str, u64, u64); 3] = [
-            (&["http://localhost:2380"], "etcd-cluster", 0x8e9e05c52164694d, 0xcdf818194e3a8c32),
-            (&["http://127.0.0.1:32380"], "etcd-cluster", 443629905751424238, 13455796455940752355),
-            (
-                &["http://127.0.0.1:22381", "http://127.0.0.1:22380"],
-                "tok",
-                0x5adf384a15faa86d,
-                0x8fd478c43bed87f4,
-            ),
+        let cases: [(&[&str], &str, u64); 3] = [
+            (&["http://localhost:2380"], "etcd-cluster", 0x8e9e05c52164694d),
+            (&["http://127.0.0.1:32380"], "etcd-cluster", 443629905751424238),
+            (&["http://127.0.0.1:22381", "http://127.0.0.1:22380"], "tok", 0x5adf384a15faa86d),
         ];
 
-        for (urls, token, member, cluster) in cases {
-            let id = MemberId::at_bootstrap(urls, token);
-            assert_eq!(
-                (id, ClusterId::from_members(&[id])),
-                (MemberId(member), ClusterId(cluster)),
-                "{urls:?} {token}"
-            );
+        for (urls, token, member) in cases {
+            assert_eq!(MemberId::at_bootstrap(urls, token), MemberId(member), "{urls:?} {token}");
         }
     }
 
@@ -105,13 +80,5 @@ mod tests {
     fn added_member_id_matches_etcd() {
         let id = MemberId::at_addition(&["http://127.0.0.1:32381", "http://127.0.0.1:32371"], 1795249514);
         assert_eq!(id.to_string(), "a7b2c057bbb970d0");
-    }
-
-    #[test]
-    fn cluster_id_ignores_member_order() {
-        let a = MemberId(1);
-        let b = MemberId(u64::MAX);
-        assert_eq!(ClusterId::from_members(&[a, b]), ClusterId::from_members(&[b, a]));
-        assert_ne!(ClusterId::from_members(&[a]), ClusterId::from_members(&[b]));
     }
 }

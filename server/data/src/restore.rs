@@ -1,9 +1,8 @@
 //! Restores a backup into a data directory, offline. Keys, their revisions and leases are kept. The
 //! result is a seed, from which the server founds a new cluster: see [`crate::recovery`].
 //!
-//! Earlier versions know no seeds, and take the directory as it is. For them it has ids that follow
-//! from the flags, and a revision that is raised by a fixed number. Nothing here may depend on the
-//! time, because members that restore the same file must get the same state.
+//! Until then, the directory has the backup's cluster id. Nothing here may depend on the time, because
+//! members that restore the same file must get the same state.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -72,11 +71,6 @@ pub enum Error {
     #[error("cannot write the log in {}: {source}; check the disk and its free space", dir.display())]
     WriteLog { dir: PathBuf, source: std::io::Error },
     #[error(
-        "the restored cluster would have the same id {0} as the backup's source cluster; use a new \
-         --initial-cluster-token"
-    )]
-    SameCluster(ClusterId),
-    #[error(
         "--replaces names cluster {named}, but the backup is from cluster {found}; check the file, and pass the \
          hexadecimal ID that `tenure snapshot status` shows"
     )]
@@ -97,10 +91,7 @@ pub fn restore(plan: &Plan, verified: &VerifiedBackup, input: impl Read) -> Resu
         return Err(Error::OtherCluster { named, found });
     }
 
-    let identity = plan.bootstrap.founder_identity();
-    if identity.cluster.0 == verified.head.cluster {
-        return Err(Error::SameCluster(identity.cluster));
-    }
+    let identity = plan.bootstrap.founder_identity(found);
     let applied = initial_applied(plan, verified, &identity)?;
     if let Some(wal_dir) = &plan.wal_dir {
         data_dir::check_empty(wal_dir)?;
@@ -237,6 +228,8 @@ fn restored_meta_value(key: &[u8], value: Bytes) -> Result<Option<Bytes>, backup
         // The old cluster's members, alarms, proposal ids and restore marker do not carry over.
         [stored::MEMBER | stored::REMOVED | stored::ALARM | stored::PROPOSALS, ..] => Ok(None),
         stored::RESTORE_COMPLETED => Ok(None),
+        // The new cluster's Raft terms start again.
+        stored::SKIPS => Ok(None),
         // History that an operator restores is kept for a whole retention, however old the backup is.
         stored::REVISION_AGES => Ok(None),
         [stored::LEASE, ..] => {

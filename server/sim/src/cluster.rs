@@ -56,6 +56,11 @@ impl Cluster {
     /// # Errors
     /// A member did not begin to serve.
     pub fn start(seed: u64, delay_ms: (u64, u64)) -> Result<Cluster, String> {
+        Cluster::start_with(seed, delay_ms, ClusterConfig::new(MEMBERS))
+    }
+
+    /// Like [`Cluster::start`], with the settings in `config` other than the timing.
+    pub fn start_with(seed: u64, delay_ms: (u64, u64), config: ClusterConfig) -> Result<Cluster, String> {
         simulation::begin(seed);
         system::set_now(0);
         let mut rng = Rng::seeded(seed);
@@ -67,8 +72,7 @@ impl Cluster {
             }
         }
 
-        let config =
-            ClusterConfig { heartbeat: HEARTBEAT, election: ELECTION, ..ClusterConfig::new(MEMBERS) };
+        let config = ClusterConfig { heartbeat: HEARTBEAT, election: ELECTION, ..config };
         let members =
             (0..MEMBERS).map(|index| Member::new(index, config.clone(), &network, EXACT_RATE_PPM)).collect();
         let mut cluster = Cluster { now_ms: 0, rng, network, members, observations: Arc::default() };

@@ -16,6 +16,8 @@ use crate::member::MemberHandles;
 #[derive(Default)]
 pub struct History {
     revisions: BTreeMap<i64, Commit>,
+    /// The last revision of each range that a raise has skipped, by its first one.
+    skips: BTreeMap<i64, i64>,
     /// Last revision examined, by member and run.
     checked: BTreeMap<(usize, u64), i64>,
 }
@@ -47,6 +49,7 @@ impl History {
     ) -> Result<(), String> {
         let (current, compacted) = {
             let machine = handles.view.machine();
+            self.skips.extend(machine.skipped().iter().map(|range| (range.after + 1, range.upto)));
             (machine.revision().0, machine.compacted().max(machine.floors().internal).0)
         };
         // An empty store is at revision 1, which has no events.
@@ -58,7 +61,11 @@ impl History {
         let from = *checked + 1;
         *checked = current;
         let by_revision = read_events(handles, from, current)?;
-        for revision in from..=current {
+        if let Some(revision) = by_revision.keys().find(|revision| self.next(**revision - 1) != **revision) {
+            return Err(format!("member {} has changes at the skipped revision {revision}", member + 1));
+        }
+
+        for revision in self.between(from - 1, current).collect::<Vec<_>>() {
             let events = by_revision.get(&revision).map_or(&[][..], Vec::as_slice);
             if revision > compacted {
                 self.compare_revision(member, revision, events, now)?;
@@ -113,6 +120,20 @@ impl History {
         }
     }
 
+    /// Returns the first revision after `revision` that no raise has skipped.
+    fn next(&self, revision: i64) -> i64 {
+        match self.skips.range(..=revision + 1).next_back() {
+            Some((_, last)) if *last > revision => self.next(*last),
+            _ => revision + 1,
+        }
+    }
+
+    /// Returns the revisions above `after`, up to and including `last`, that must have changes.
+    pub fn between(&self, after: i64, last: i64) -> impl Iterator<Item = i64> {
+        std::iter::successors(Some(self.next(after)), |revision| Some(self.next(*revision)))
+            .take_while(move |revision| *revision <= last)
+    }
+
     pub fn at(&self, revision: i64) -> Option<&Commit> {
         self.revisions.get(&revision)
     }
@@ -123,7 +144,8 @@ impl History {
 
     /// Returns the latest revision. An empty store is at revision 1.
     pub fn last(&self) -> i64 {
-        self.revisions.last_key_value().map_or(1, |(revision, _)| *revision)
+        let changed = self.revisions.last_key_value().map_or(1, |(revision, _)| *revision);
+        self.next(changed) - 1
     }
 }
 

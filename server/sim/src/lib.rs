@@ -27,6 +27,8 @@ mod gray_failures;
 mod history;
 mod invariants;
 mod journal;
+#[cfg(test)]
+mod lost_disks;
 mod member;
 mod network;
 mod panics;

@@ -7,7 +7,7 @@ mod task;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -45,6 +45,7 @@ pub struct ClusterConfig {
     /// Members pass the admission to the cluster, and serve the gRPC API.
     pub is_complete: bool,
     pub quota_bytes: Option<u64>,
+    pub feature_level_max: u32,
 }
 
 impl ClusterConfig {
@@ -52,14 +53,14 @@ impl ClusterConfig {
         let urls = |member| vec![format!("http://{}", Network::address(member))];
         let founders: BTreeMap<u64, Vec<String>> =
             (0..members).map(|member| (member_id(member).0, urls(member))).collect();
-        let ids: Vec<MemberId> = founders.keys().map(|id| MemberId(*id)).collect();
         ClusterConfig {
-            cluster: ClusterId::from_members(&ids),
+            cluster: ClusterId(0xc1),
             founders,
             heartbeat: HEARTBEAT,
             election: ELECTION,
             is_complete: false,
             quota_bytes: None,
+            feature_level_max: tenure_state::level::LATEST,
         }
     }
 }
@@ -72,10 +73,12 @@ pub fn member_id(member: usize) -> MemberId {
 pub struct Member {
     pub index: usize,
     config: ClusterConfig,
-    /// `None` while it waits to be added to the cluster again.
+    /// `None` while it waits to be added to the cluster again, or after it has lost its disk.
     pub identity: Option<Identity>,
+    /// Set if it starts without an identity, and looks for its cluster as a new server does.
+    is_searching: bool,
     /// Set once its identity would be on its disk.
-    is_claimed: Arc<AtomicBool>,
+    is_claimed: bool,
     /// `None` unless the cluster's members are complete.
     flags: Option<Arc<Config>>,
     pub disk: FakeDisk,
@@ -86,6 +89,14 @@ pub struct Member {
     pub process: Option<Process>,
     /// Number of starts so far.
     pub runs: u64,
+}
+
+/// The contents of a member's disk.
+#[cfg(test)]
+pub struct Volume {
+    identity: Option<Identity>,
+    disk: FakeDisk,
+    memory: Memory,
 }
 
 /// A member's run, from a start to its end.
@@ -100,6 +111,8 @@ pub struct Process {
 /// State that a running member publishes to the simulation.
 #[derive(Default)]
 struct PublishedState {
+    /// The identity, once the member has written it.
+    claimed: Option<Identity>,
     wal: Option<Wal>,
     handles: Option<MemberHandles>,
     serving: bool,
@@ -149,7 +162,8 @@ impl Member {
             index,
             config,
             identity: Some(identity),
-            is_claimed: Arc::default(),
+            is_searching: false,
+            is_claimed: false,
             flags,
             disk: empty_disk(),
             memory: Memory::default(),
@@ -160,10 +174,13 @@ impl Member {
         }
     }
 
-    /// Starts a new process on the member's disk, if it has an identity. The process runs only during
-    /// [`Member::step`].
+    /// Starts a new process on the member's disk, unless it waits to be added again. The process runs
+    /// only during [`Member::step`].
     pub fn start(&mut self, now_ms: u64, mut rng: Rng) {
-        let Some(identity) = self.identity.clone() else { return };
+        if self.identity.is_none() && !self.is_searching {
+            return;
+        }
+        self.record_claim();
         self.network.power_on(self.index);
         self.runs += 1;
 
@@ -176,8 +193,8 @@ impl Member {
         let task = MemberTask {
             index: self.index,
             config: self.config.clone(),
-            identity,
-            is_claimed: self.is_claimed.clone(),
+            identity: self.identity.clone(),
+            is_claimed: self.is_claimed,
             flags: self.flags.clone(),
             disk: self.disk.clone(),
             memory: self.memory.clone(),
@@ -199,9 +216,42 @@ impl Member {
     pub fn erase(&mut self, kind: CrashKind) {
         self.crash(kind);
         self.identity = None;
-        self.is_claimed = Arc::default();
+        self.is_claimed = false;
         self.disk = empty_disk();
         self.memory = Memory::default();
+    }
+
+    /// Keeps the identity that the process has written for later starts.
+    fn record_claim(&mut self) {
+        if let Some(identity) =
+            self.process.as_ref().and_then(|process| process.published.lock().claimed.take())
+        {
+            self.identity = Some(identity);
+            self.is_claimed = true;
+        }
+    }
+
+    /// Returns a copy of the member's disk, as a snapshot of its volume would be.
+    #[cfg(test)]
+    pub fn copy_volume(&mut self) -> Volume {
+        self.record_claim();
+        let identity = self.identity.clone().filter(|_| self.is_claimed);
+        Volume { identity, disk: self.disk.fork(), memory: self.memory.fork() }
+    }
+
+    /// Gives the stopped member another disk, or an empty one.
+    #[cfg(test)]
+    pub fn mount(&mut self, volume: Option<Volume>) {
+        self.erase(CrashKind::Killed);
+        self.is_searching = true;
+        if let Some(Volume { identity, disk, memory }) = volume {
+            self.is_claimed = identity.is_some();
+            self.identity = identity;
+            self.disk = disk;
+            self.memory = memory;
+            self.disk.cut_power(Loss::Everything);
+            self.memory.cut_power(0);
+        }
     }
 
     /// Returns whether the member's process is suspended.
@@ -218,6 +268,7 @@ impl Member {
 
     /// Crashes the member. `kind` decides which unsynced writes survive.
     pub fn crash(&mut self, kind: CrashKind) {
+        self.record_claim();
         let Some(process) = self.process.take() else { return };
         match kind {
             CrashKind::Killed => {

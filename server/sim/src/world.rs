@@ -500,7 +500,7 @@ impl World {
             faults: self.faults_injected,
             exchanges: self.journal.recorder.read(|operations| operations.len()),
             succeeded,
-            revisions: self.history.last(),
+            revisions: revisions.len() as i64,
             leaders,
             abandoned_leases,
             grants: self.invariants.iter().map(|invariant| invariant.grants()).sum(),

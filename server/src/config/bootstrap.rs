@@ -1,6 +1,8 @@
 //! The first start of a member: the cluster that it founds or joins. Like etcd, the server
 //! validates these flags only then; a member that has data ignores them.
 
+use std::time::Duration;
+
 use tenure_data::bootstrap::{Bootstrap, DEFAULT_PEER_URL, Names};
 use tenure_data::recovery;
 use tenure_data::urls::{Address, Url};
@@ -15,6 +17,7 @@ pub(super) struct InitialFlags {
     pub cluster: Option<String>,
     pub state: ClusterState,
     pub token: String,
+    pub peer_wait: Option<Duration>,
 }
 
 impl Config {
@@ -31,6 +34,13 @@ impl Config {
 
     pub fn initial_cluster_state(&self) -> ClusterState {
         self.initial.state
+    }
+
+    /// Returns the time in which former peers can call an empty member whose list names only itself.
+    /// They retry within two election timeouts, and other hosts cannot reach the default peer URL.
+    pub fn initial_peer_wait(&self) -> Duration {
+        let default = self.advertised_address().map_or(Duration::ZERO, |_| 2 * self.raft.election_timeout);
+        self.initial.peer_wait.unwrap_or(default)
     }
 
     pub fn initial_cluster_token(&self) -> &str {
@@ -67,7 +77,7 @@ impl Config {
     pub fn initial_members(&self) -> Result<Bootstrap, Error> {
         self.check_initial_auth()?;
 
-        let InitialFlags { advertise_peer_urls, cluster, state, token } = &self.initial;
+        let InitialFlags { advertise_peer_urls, cluster, state, token, .. } = &self.initial;
         let names = match state {
             ClusterState::New => Names::Required,
             ClusterState::Existing | ClusterState::Wait => Names::Optional,

@@ -222,6 +222,7 @@ fn collect_initial_flags(clustering: &ClusteringFlags) -> InitialFlags {
         cluster: clustering.initial_cluster.clone(),
         state: clustering.initial_cluster_state,
         token: clustering.initial_cluster_token.clone(),
+        peer_wait: clustering.initial_peer_wait,
     }
 }
 

@@ -27,11 +27,7 @@ pub(super) fn add_defaults(settings: &mut BTreeMap<String, RawSetting>, warnings
 
     let listen = given("listen-client-urls").map_or_else(|| listen_url("", 2379), str::to_owned);
     let advertise = listen.replace("//0.0.0.0:", "//localhost:").replace("//[::]:", "//localhost:");
-    let mut defaults = vec![
-        ("listen-client-urls", listen),
-        ("advertise-client-urls", advertise),
-        ("compact-when-full", "true".to_owned()),
-    ];
+    let mut defaults = vec![("listen-client-urls", listen), ("advertise-client-urls", advertise)];
 
     // Authentication does not protect the peer port, so it is opened only for other members.
     if given("initial-advertise-peer-urls").is_some_and(|urls| !is_loopback(urls)) {

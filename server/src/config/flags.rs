@@ -162,6 +162,10 @@ pub(super) struct ClusteringFlags {
     /// Token that distinguishes clusters that were bootstrapped with the same URLs.
     #[arg(long, default_value = "etcd-cluster", value_name = "TOKEN", value_parser = parse_string)]
     pub initial_cluster_token: String,
+    /// Time for which an empty member that lists only itself can be called by former peers before it
+    /// creates a cluster. Not in etcd [default: two election timeouts; 0s with the default peer URL]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    pub initial_peer_wait: Option<Duration>,
     /// URLs to advertise to clients [default: http://localhost:2379]
     #[arg(long, value_name = "URLS", value_parser = parse_advertised_urls)]
     pub advertise_client_urls: Option<UrlList<Url>>,
@@ -183,8 +187,9 @@ pub(super) struct ClusteringFlags {
     /// priority once that voter has stayed in sync for ten election timeouts. Not in etcd.
     #[arg(long, default_value = "0", value_name = "NUMBER")]
     pub leader_priority: u32,
-    /// Revision after a recovery or a migration: `clock` (below 10^14), `microseconds` (16 digits), or
-    /// a number of revisions to skip, for clients that keep them in 32 bits. Not in etcd.
+    /// Revision after a recovery or a migration, and before each leader's first grant: `clock` (below
+    /// 10^14) or `microseconds` (16 digits). A number skips that many, and none for a grant, for clients
+    /// that keep revisions in 32 bits. Not in etcd.
     #[arg(long, default_value = "clock", value_name = "RULE")]
     pub revision_skip: tenure_state::raise::Skip,
     /// Time that a recovered cluster waits before it serves, so that former holders have stopped. Not
@@ -302,7 +307,7 @@ pub(super) struct HistoryFlags {
     #[arg(long, default_value = "0", value_name = "AMOUNT", value_parser = parse_string)]
     pub auto_compaction_retention: String,
     /// Compact the oldest history, even within the retention, before it fills the quota (not in etcd).
-    #[arg(long, default_value = "false", value_name = "BOOL", value_parser = parse_boolean, action = clap::ArgAction::Set)]
+    #[arg(long, default_value = "true", value_name = "BOOL", value_parser = parse_boolean, action = clap::ArgAction::Set)]
     pub compact_when_full: bool,
     /// Record grants, terms, job runs and changes of instances for `tenure history` (not in etcd).
     #[arg(long, default_value = "true", value_name = "BOOL", value_parser = parse_boolean, action = clap::ArgAction::Set)]

@@ -9,7 +9,7 @@ use futures::future::join_all;
 use tenure_data::founding::{Candidate, Decision, Response, Search, Wait};
 use tenure_data::ids::{ClusterId, MemberId};
 use tenure_data::urls::Address;
-use tenure_proto::internal::DescribeRequest;
+use tenure_proto::internal::{ClusterDescription, DescribeRequest, Vacancy};
 
 use super::{Error, describe};
 use crate::peers::Port;
@@ -20,11 +20,13 @@ use crate::transport::net::Net;
 /// The delay between two rounds of requests doubles from the first value to the second.
 const DELAY_MIN: Duration = Duration::from_millis(10);
 const DELAY_MAX: Duration = Duration::from_millis(250);
+/// Maximum delay while all members respond and are about to found a cluster.
+const FOUNDING_DELAY_MAX: Duration = Duration::from_millis(40);
 /// Number of election timeouts for which a decision waits for silent members.
 const GRACE_TIMEOUTS: u32 = 2;
 /// Interval at which a seed repeats its invitation to a member that does not respond.
 const INVITATION_INTERVAL: Duration = Duration::from_millis(50);
-/// Minimum time for which several empty members can be invited before they found a cluster.
+/// Minimum time for which each of several empty members can be invited before they found a cluster.
 const INVITATION_WINDOW: Duration = Duration::from_millis(250);
 
 /// The means to query other members before this one has an identity.
@@ -38,46 +40,89 @@ pub struct Survey<'a> {
 }
 
 impl Survey<'_> {
-    /// Repeats the survey until the decision is not to wait. A seed is refused only if it is the
+    /// Repeats a seed's survey until the decision is not to wait. A seed is refused only if it is the
     /// sole member of its list; one of several waits for the operator to stop the others.
     ///
     /// The decision to found a cluster must last for `hold`. While a member is silent, it must also
-    /// last for a grace period, and so must the refusal of an empty member: the slowest member to
-    /// start may be the one with the data.
+    /// last for a grace period: the slowest member to start may be the one with the data.
     pub async fn decide(&self, candidate: &Candidate, hold: Duration) -> (Decision, Vec<Response>) {
         let mut search = Search::new(candidate.clone(), true);
-        let is_empty = search.is_empty();
-        let window = if is_empty && candidate.members.len() > 1 { INVITATION_WINDOW } else { Duration::ZERO };
         let mut delay = Duration::ZERO;
         let mut decided_since_ms = None;
 
         loop {
             let (decision, responses) = self.round(&mut search, delay).await;
             let since_ms = decided_since_ms.take().unwrap_or_else(|| self.clock.now_ms());
-            let grace = if candidate.has_heard_all(&responses) {
-                window
-            } else {
-                window.max(GRACE_TIMEOUTS * self.timeout)
-            };
 
             match &decision {
                 Decision::Wait(wait) => self.readiness.set_waiting(explain(candidate, wait)),
-                Decision::Refuse(cluster, addresses) if !is_empty && candidate.members.len() > 1 => {
+                Decision::Refuse(cluster, addresses) if candidate.members.len() > 1 => {
                     self.readiness.set_waiting(Error::cluster_running(candidate, *cluster, addresses));
                 }
-                Decision::Refuse(..) if !is_empty => return (decision, responses),
-                Decision::Adopt(_) | Decision::Join(_) => return (decision, responses),
-                Decision::Found | Decision::Refuse(..) => {
-                    if Duration::from_millis(self.clock.now_ms() - since_ms) >= hold.max(grace) {
-                        return (decision, responses);
-                    }
+                Decision::Found if self.elapsed(since_ms) < hold.max(self.grace(candidate, &responses)) => {
                     decided_since_ms = Some(since_ms);
                     self.report_hold(hold);
                 }
+                _ => return (decision, responses),
             }
 
             delay = (2 * delay).clamp(DELAY_MIN, DELAY_MAX);
         }
+    }
+
+    /// Repeats the survey of an empty member in the state `new` until the decision is not to wait.
+    ///
+    /// The member agrees to a founding only after members with data have had time to call it. That is
+    /// `sole_wait` if its list names only itself. A refusal must last while a seed may be starting.
+    pub(super) async fn decide_without_data(
+        &self,
+        candidate: &Candidate,
+        sole_wait: Duration,
+    ) -> (Decision, Vec<Response>) {
+        let mut search = Search::new(candidate.clone(), true);
+        let window = if candidate.members.len() > 1 { INVITATION_WINDOW } else { sole_wait };
+        let started_ms = self.clock.now_ms();
+        let mut delay = Duration::ZERO;
+        let mut refused_since_ms = None;
+
+        loop {
+            let (decision, responses) = self.round(&mut search, delay).await;
+            let since_ms = refused_since_ms.take().unwrap_or_else(|| self.clock.now_ms());
+            let has_listened = self.elapsed(started_ms) >= window;
+            if has_listened {
+                self.offer(Vacancy::Founder);
+            }
+
+            let refusal_grace = INVITATION_WINDOW.max(self.grace(candidate, &responses));
+            match &decision {
+                Decision::Wait(wait) => self.readiness.set_waiting(wait),
+                Decision::Found if !has_listened => self.readiness.set_working(
+                    "this member has no data, and gives the members of a former cluster time to call it",
+                ),
+                Decision::Refuse(..) if self.elapsed(since_ms) < refusal_grace => {
+                    refused_since_ms = Some(since_ms);
+                    self.report_hold(Duration::ZERO);
+                }
+                _ => return (decision, responses),
+            }
+
+            let is_imminent = matches!(decision, Decision::Found | Decision::Wait(Wait::Member(_)));
+            delay = (2 * delay).clamp(DELAY_MIN, if is_imminent { FOUNDING_DELAY_MAX } else { DELAY_MAX });
+        }
+    }
+
+    /// Tells the other members from now on that this one is empty.
+    pub(super) fn offer(&self, vacancy: Vacancy) {
+        self.port.announce(ClusterDescription { vacancy: vacancy.into(), ..ClusterDescription::default() });
+    }
+
+    /// Returns the time for which a decision waits for the members that are missing in `responses`.
+    fn grace(&self, candidate: &Candidate, responses: &[Response]) -> Duration {
+        if candidate.has_heard_all(responses) { Duration::ZERO } else { GRACE_TIMEOUTS * self.timeout }
+    }
+
+    fn elapsed(&self, since_ms: u64) -> Duration {
+        Duration::from_millis(self.clock.now_ms() - since_ms)
     }
 
     /// Waits for `delay`, queries the members and decides once. The decision covers all invitations
@@ -98,6 +143,7 @@ impl Survey<'_> {
         for inviter in self.port.inviters() {
             search.accept(inviter);
         }
+        search.caller = self.port.caller();
         (search.decide(&responses), responses)
     }
 

@@ -125,7 +125,7 @@ impl Compactor {
     /// Compacts all but the latest `kept` revisions once this member leads, and then periodically.
     async fn compact_by_revisions(&self, kept: i64) {
         loop {
-            let revision = Revision(self.view.machine().revision().0 - kept);
+            let revision = self.view.machine().revision_before(kept);
             let is_done = self.compact_as_leader(revision).await;
             sleep(if is_done { REVISION_PERIOD } else { CHECK_INTERVAL }).await;
         }

@@ -9,6 +9,7 @@ mod rules;
 mod service;
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -65,6 +66,8 @@ pub struct ChangeSettings {
     pub rules: Rules,
     /// The cluster's token.
     pub token: String,
+    /// Peer URLs of the first members, if this member is one of them.
+    pub founders: BTreeMap<u64, Vec<String>>,
     /// A member that does not respond for this long counts as disconnected: one election timeout.
     pub election_timeout: Duration,
     /// Timeout of a change.

@@ -25,6 +25,7 @@ use super::leases::{Leases, Renewed, TimeToLive};
 use super::quota::Quota;
 use super::reader::Reader;
 use super::renewal::Forfeitures;
+use super::token_clock::TokenClock;
 use super::watches::{Next, WatchStream, Watches};
 use super::writer::Writer;
 use crate::raft::{Leadership, Unavailable, View};
@@ -61,6 +62,7 @@ pub(super) struct Handles {
     pub(super) clock: Arc<dyn Clock>,
     pub(super) authorizer: Authorizer,
     pub(super) forfeitures: Forfeitures,
+    pub(super) token_clock: Arc<TokenClock>,
     pub(super) cluster_id: u64,
 }
 
@@ -388,6 +390,9 @@ impl LocalStore {
         request: TxnRequest,
         deferrable: bool,
     ) -> Result<(TxnResponse, Revision), Failure> {
+        // After this failure, the transaction was certainly not proposed.
+        self.node.token_clock.prepare(&request).await.map_err(|error| self.read_failure(error))?;
+
         let command = Command {
             author: self.caller.as_ref().map(|caller| caller.author.clone()),
             claims: self.caller.as_ref().map(|caller| caller.claims.clone()),

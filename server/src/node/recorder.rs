@@ -233,7 +233,8 @@ impl Recorder {
         let view = &self.0.view;
         let is_available = || {
             let machine = view.machine();
-            is_recording(&machine) && floor(&machine) <= recorded && upto - recorded <= REPLAY_MAX
+            let changes = machine.changes_after(Revision(recorded)) - machine.changes_after(Revision(upto));
+            is_recording(&machine) && floor(&machine) <= recorded && changes <= REPLAY_MAX
         };
 
         // The smallest interval with the internal keys and the records of jobs.

@@ -5,18 +5,20 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tenure_data::founding::INVITERS_MAX;
+use tenure_data::ids::ClusterId;
 use tenure_data::urls::Address;
 use tenure_grpc::coalesced::CoalescedWrites;
 use tenure_grpc::internal::joining_server::{Joining, JoiningServer, SERVICE_NAME};
-use tenure_proto::internal::{ClusterDescription, DescribeRequest};
+use tenure_proto::internal::{ClusterDescription, DescribeRequest, Vacancy};
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
+use tonic::metadata::MetadataMap;
 use tonic::service::InterceptorLayer;
 use tonic::{Request, Response, Status};
 use tower_layer::Layer;
 
 use super::silence::SilenceLimit;
-use super::{ENTRIES_WINDOW, Lane, Peers, cluster_mismatch};
+use super::{CLUSTER, ENTRIES_WINDOW, Lane, Peers, cluster_mismatch, parse_id};
 use crate::runtime::clock::Clock;
 use crate::transport::net::PeerListener;
 use crate::transport::traffic::{ConnectionTraffic, Counted};
@@ -43,14 +45,19 @@ pub struct Port {
 struct Announcement {
     description: Mutex<ClusterDescription>,
     inviters: Mutex<Vec<Address>>,
+    caller: OnceLock<ClusterId>,
     clock: Arc<dyn Clock>,
 }
 
 impl Port {
     /// Creates a port that describes an empty member.
     pub fn new(clock: Arc<dyn Clock>, timeout: Duration) -> Port {
-        let announcement =
-            Arc::new(Announcement { description: Mutex::default(), inviters: Mutex::default(), clock });
+        let announcement = Arc::new(Announcement {
+            description: Mutex::default(),
+            inviters: Mutex::default(),
+            caller: OnceLock::new(),
+            clock,
+        });
         let shared = announcement.clone();
         let services = Staged::new(move |request| shared.clone().respond(request));
         Port { announcement, services, peers: Arc::default(), timeout }
@@ -64,6 +71,11 @@ impl Port {
     /// Returns the members that have invited this one into their cluster.
     pub fn inviters(&self) -> Vec<Address> {
         self.announcement.inviters.lock().clone()
+    }
+
+    /// Returns the first cluster that has called this member as one of its own before the node ran.
+    pub fn caller(&self) -> Option<ClusterId> {
+        self.announcement.caller.get().copied()
     }
 
     /// Passes all later calls to the node's services.
@@ -116,6 +128,10 @@ impl Announcement {
     /// Serves `Describe`, and refuses all other calls. The refusal is not `Unimplemented`, from which
     /// callers would conclude that this is an earlier version.
     async fn respond(self: Arc<Self>, request: http::Request<Body>) -> http::Response<Body> {
+        if let Some(cluster) = parse_id(&MetadataMap::from_headers(request.headers().clone()), CLUSTER) {
+            self.caller.get_or_init(|| ClusterId(cluster));
+        }
+
         if request.uri().path().split('/').nth(1) == Some(SERVICE_NAME) {
             let Ok(response) =
                 JoiningServer::from_arc(self).max_decoding_message_size(QUERY_BYTES_MAX).call(request).await;
@@ -141,7 +157,11 @@ impl Joining for Announcement {
             inviters.push(inviter);
         }
 
-        let description = self.description.lock().clone();
+        // Either kind of call shows that another member has data.
+        let mut description = self.description.lock().clone();
+        if !inviters.is_empty() || self.caller.get().is_some() {
+            description.set_vacancy(Vacancy::None);
+        }
         Ok(Response::new(ClusterDescription { unix_ms: self.clock.unix_ms(), ..description }))
     }
 }

@@ -110,8 +110,9 @@ impl Peers {
         // The dialer gives up earlier, and its error names the step that failed.
         let connection = state.current.load(Ordering::Relaxed);
         let mut client = JoiningClient::new(channel);
-        let response =
-            timeout(3 * self.response_timeout(), client.describe(DescribeRequest::default())).await;
+        // The metadata tells a member that has lost its data that it is still expected.
+        let request = self.request_to(member, DescribeRequest::default());
+        let response = timeout(3 * self.response_timeout(), client.describe(request)).await;
         let response = response.map_err(|_| "the request timed out")?;
         let description = response.map_err(|status| self.explain(member, &status))?.into_inner();
 
@@ -131,8 +132,7 @@ impl Peers {
             (cluster, _) if cluster != self.cluster().0 => {
                 Some(format!("the cluster {}", ClusterId(cluster)))
             }
-            // The earliest versions do not report their ID.
-            (_, other) => (other != member && other != 0).then(|| format!("the member {}", MemberId(other))),
+            (_, other) => (other != member).then(|| format!("the member {}", MemberId(other))),
         }
     }
 

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use tenure_state::Revision;
+
 use crate::metrics::{Gauge, Registry};
 use crate::node::{DatabaseSize, EventClass, Node, View, Watches};
 
@@ -110,6 +112,10 @@ impl StoreMetrics {
         self.watchers.set(watches.watchers as f64);
         self.slow.set(watches.slow as f64);
         self.pending.set(watches.pending as f64);
-        self.lag.set(watches.lag as f64);
+
+        // A raise of the revision is no backlog.
+        let machine = self.view.machine();
+        let delivered = Revision(machine.revision().0 - watches.lag.cast_signed());
+        self.lag.set(machine.changes_after(delivered) as f64);
     }
 }

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use tenure_data::data_dir::{Identity, Origin};
 use tenure_proto::etcdserverpb::AuthUserGrantRoleRequest;
 use tenure_proto::internal::auth_change::Change;
 use tenure_proto::internal::command::Operation;
@@ -29,24 +28,14 @@ const ATTEMPTS_PER_WARNING: u32 = 50;
 
 /// Enables authentication on a new cluster or resets the root password, if `config` asks for it.
 /// Removes the password file after a reset. The node must be ready.
-pub async fn set_up_root(
-    config: &Config,
-    security: &Security,
-    node: &Node,
-    identity: &Identity,
-) -> Result<(), Error> {
-    apply_initial_auth(config, security, node, identity).await?;
+pub async fn set_up_root(config: &Config, security: &Security, node: &Node) -> Result<(), Error> {
+    apply_initial_auth(config, security, node).await?;
     recover_root(config, security, node).await
 }
 
-/// Creates the user `root` and enables authentication if `--initial-auth` asks for it and this
-/// member founded a cluster that has no data yet. Warns if the flag leaves authentication disabled.
-async fn apply_initial_auth(
-    config: &Config,
-    security: &Security,
-    node: &Node,
-    identity: &Identity,
-) -> Result<(), Error> {
+/// Creates the user `root` and enables authentication if `--initial-auth` asks for it and the
+/// cluster has no data yet. Warns if the flag leaves authentication disabled.
+async fn apply_initial_auth(config: &Config, security: &Security, node: &Node) -> Result<(), Error> {
     let auth = &config.auth;
 
     // A cluster still counts as new if a restart interrupted the setup below. A cluster with data
@@ -56,7 +45,7 @@ async fn apply_initial_auth(
         // The store is at revision 1 until the first key is written.
         machine.auth().revision() < REVISION_ENABLED && machine.revision() == Revision(1)
     };
-    if auth.initial == Some(InitialAuth::RootCertificate) && identity.origin == Origin::Founded && is_new {
+    if auth.initial == Some(InitialAuth::RootCertificate) && is_new {
         let signing_key = Bytes::copy_from_slice(&Rng::from_system().bytes::<32>());
         let root = UserAdd { name: ROOT.to_owned(), no_password: true, ..UserAdd::default() };
         for change in [Change::UserAdd(root), grant_root_role(), Change::Enable(AuthEnable { signing_key })] {

@@ -20,7 +20,7 @@ use super::memory::CacheSizes;
 use super::security::Security;
 use super::{Error, administrator, recovery};
 use crate::config::{AutoCompaction, Config, ListenAddress};
-use crate::joining::{self, Survey};
+use crate::joining::{self, Founding, Survey};
 use crate::metrics::{Disk, Meters};
 use crate::node::{Node, Pace, Retention, Rules, Settings, warn_of_small_disk};
 use crate::peers::incarnations::Stage;
@@ -102,23 +102,16 @@ impl Startup<'_> {
         let bootstrap = self.config.bootstrap()?;
         self.listen_to_peers().await?;
         self.readiness.set_waiting("this member has no data and is looking for its cluster");
+        let state = self.config.initial_cluster_state();
+        let founding =
+            Founding { random: Rng::from_system().next_u64(), sole_wait: self.config.initial_peer_wait() };
         let (identity, timeline) =
-            joining::resolve_identity(&bootstrap, self.config.initial_cluster_state(), self.survey()).await?;
+            joining::resolve_identity(&bootstrap, state, founding, self.survey()).await?;
 
-        // A separate --wal-dir can outlive the data directory of a member that was replaced.
+        // A separate --wal-dir can outlive the data directory.
         let storage = self.open_storage(caches, meters).await?;
         if storage.wal.state().last.is_some() {
-            if identity.origin == Origin::Joined {
-                return Err(
-                    joining::Error::ForeignLog { member: identity.member, dir: storage.log_dir }.into()
-                );
-            }
-            log_owner::check(&storage.log_dir, &identity, &storage.wal)?;
-            tracing::warn!(
-                dir = %storage.log_dir.display(),
-                "the data directory is empty, but the Raft log is not, so this member returns to its old cluster; \
-                 if you are restoring a backup, stop it and move both directories aside"
-            );
+            return Err(joining::Error::ForeignLog(storage.log_dir).into());
         }
         Ok((identity, timeline, storage))
     }
@@ -287,7 +280,7 @@ impl Startup<'_> {
 
         self.readiness.set_waiting("completing the setup of the cluster");
         recovery::complete_earlier(self.config, &self.data_dir, node).await?;
-        administrator::set_up_root(self.config, security, node, identity).await
+        administrator::set_up_root(self.config, security, node).await
     }
 }
 
@@ -351,6 +344,7 @@ fn node_settings(
         },
         feature_level_max: config.membership.feature_level_max,
         leader_priority: config.membership.leader_priority,
+        revision_skip: config.recovery.revision_skip,
         lessor: tenure_state::LessorLimits::default(),
         sweep: Pace {
             keys_per_step: config.compaction.batch_limit as usize,

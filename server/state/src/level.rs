@@ -27,7 +27,7 @@ use crate::records::Fatal;
 use crate::stored;
 
 /// The highest level that this version can apply.
-pub const LATEST: u32 = 9;
+pub const LATEST: u32 = 10;
 
 /// The lowest level at which this version serves, and shares a cluster with another version.
 pub const OLDEST: u32 = 8;
@@ -72,6 +72,10 @@ pub const LEASES_END_WITH_KEYS: u32 = 7;
 /// Minimum level at which an election can list its replicas. Earlier versions would count and elect
 /// any candidate.
 pub const ELECTION_REPLICAS: u32 = 9;
+
+/// Minimum level at which raises of the revision are recorded, and each term has one before its
+/// first grant. Earlier versions would count the skipped revisions towards a retention.
+pub const CLOCK_TOKENS: u32 = 10;
 
 /// Returns the minimum feature level at which a command may be proposed.
 ///

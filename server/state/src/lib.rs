@@ -33,6 +33,7 @@ mod records;
 mod retention;
 mod revision;
 mod scan;
+mod skips;
 mod slab;
 pub mod solo;
 pub mod stored;

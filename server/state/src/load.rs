@@ -103,6 +103,7 @@ impl Load {
             stored::V2_FLOOR => {
                 self.machine.retention.v2_floor = Some(Message::decode(value).map_err(decode_error)?)
             }
+            stored::SKIPS => self.machine.skips = Message::decode(value).map_err(decode_error)?,
             stored::REVISION_AGES => {
                 self.machine.retention.ages = Message::decode(value).map_err(decode_error)?
             }

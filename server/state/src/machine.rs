@@ -5,7 +5,9 @@
 use tenure_proto::etcdserverpb::alarm_request::AlarmAction;
 use tenure_proto::etcdserverpb::{AlarmRequest, AlarmType, RangeRequest, RangeResponse};
 use tenure_proto::internal::command::Operation;
-use tenure_proto::internal::{AuthChange, Author, LeaseCheckpoint, LeaseGrant, LevelRaise, MemberPublish};
+use tenure_proto::internal::{
+    AuthChange, Author, LeaseCheckpoint, LeaseGrant, LevelRaise, MemberPublish, StoredSkips,
+};
 use tenure_proto::mvccpb::KeyValue;
 
 use crate::alarm::Alarms;
@@ -40,6 +42,7 @@ pub struct Machine {
     /// `compacted`.
     internal_floor: Revision,
     pub(crate) retention: Retention,
+    pub(crate) skips: StoredSkips,
     pub(crate) events: Events,
     index: Index,
     pub(crate) leases: Leases,
@@ -60,6 +63,7 @@ impl Machine {
             compacted: Revision(0),
             internal_floor: Revision(0),
             retention: Retention::default(),
+            skips: StoredSkips::default(),
             events: Events::default(),
             index: Index::new(record_bytes_max),
             leases: Leases::default(),
@@ -90,7 +94,7 @@ impl Machine {
             Operation::AutoCompact(request) => Ok(self.auto_compact(request)),
             Operation::RevisionAges(ages) => Ok(self.record_ages(ages)),
             Operation::RecordEvents(command) => Ok(self.record_events(command)),
-            Operation::RevisionRaise(raise) => Ok(self.raise_revision(raise)),
+            Operation::RevisionRaise(raise) => Ok(self.raise_revision(raise, position.term)),
             Operation::LeaseGrant(grant) => Ok(self.grant_lease(grant, position.index, author)),
             Operation::LeaseCheckpoint(checkpoint) => Ok(self.checkpoint_leases(position, checkpoint)),
             Operation::Alarm(request) => Ok(self.apply_alarm(request)),

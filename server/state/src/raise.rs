@@ -1,4 +1,5 @@
-//! Skips revisions after a recovery or a migration, so that fencing tokens keep rising.
+//! Skips revisions after a recovery or a migration, and before the first grant of each Raft term,
+//! so that fencing tokens keep rising.
 //!
 //! The highest revision of a lost cluster is unknown, and the wall clock is all that two restores
 //! of one backup share. The new revision is therefore a time, in *ticks* of 10 µs since 2026. No
@@ -108,7 +109,7 @@ pub fn offline_margin(known: Revision) -> i64 {
 
 impl Machine {
     /// Skips to the requested revision if it is higher, and compacts there if requested.
-    pub(crate) fn raise_revision(&mut self, raise: &RevisionRaise) -> Applied {
+    pub(crate) fn raise_revision(&mut self, raise: &RevisionRaise, term: u64) -> Applied {
         if self.level() < level::REVISION_RAISE {
             return self.refused(Refusal::UnknownCommand);
         }
@@ -126,6 +127,9 @@ impl Machine {
         }
 
         let revision = Revision(raise.revision).max(self.revision());
+        if self.level() >= level::CLOCK_TOKENS {
+            writes.push(self.record_skip(revision, term));
+        }
         if revision > self.revision() {
             self.set_revision(revision);
             effects.push(Effect::RevisionRaised { revision });

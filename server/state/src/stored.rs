@@ -32,6 +32,8 @@ pub const INTERNAL_FLOOR: &[u8] = b"internal-floor";
 pub const V2_FLOOR: &[u8] = b"v2-floor";
 /// The age of the history. Restores omit it.
 pub const REVISION_AGES: &[u8] = b"history-ages";
+/// The revisions that raises have skipped. Restores omit them.
+pub const SKIPS: &[u8] = b"skipped-revisions";
 /// Present once a restored cluster has raised its revision. The value is empty.
 pub const RESTORE_COMPLETED: &[u8] = b"completed-restore";
 /// Revision and compaction floor. The component that commits writes them with each batch.

@@ -19,7 +19,8 @@ use tonic::{Code, Status};
 
 const QUOTA: i64 = 1_000_000;
 /// Members compare their history every second, so that a difference raises an alarm.
-const FLAGS: [&str; 2] = ["--quota-backend-bytes=1000000", "--corrupt-check-time=1s"];
+const FLAGS: [&str; 3] =
+    ["--quota-backend-bytes=1000000", "--compact-when-full=false", "--corrupt-check-time=1s"];
 
 #[derive(Clone)]
 struct Client {

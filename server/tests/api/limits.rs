@@ -81,7 +81,7 @@ async fn txn_operation_limit_defaults_to_128_and_is_configurable() {
 #[tokio::test]
 async fn full_store_rejects_growth_and_recovers_after_compaction() {
     const NO_SPACE: (Code, &str) = (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded");
-    let server = Server::start_with(&["--quota-backend-bytes=1000000"]);
+    let server = Server::start_with(&["--quota-backend-bytes=1000000", "--compact-when-full=false"]);
     let mut kv = connect(&server).await;
     let mut maintenance = MaintenanceClient::connect(server.endpoint()).await.unwrap();
     let mut lease = LeaseClient::connect(server.endpoint()).await.unwrap();
@@ -124,7 +124,8 @@ async fn full_store_rejects_growth_and_recovers_after_compaction() {
 #[tokio::test]
 async fn concurrent_puts_do_not_overrun_the_quota() {
     const QUOTA_BYTES: i64 = 2_000_000;
-    let server = Server::start_with(&[&format!("--quota-backend-bytes={QUOTA_BYTES}")]);
+    let server =
+        Server::start_with(&[&format!("--quota-backend-bytes={QUOTA_BYTES}"), "--compact-when-full=false"]);
     let kv = connect(&server).await;
 
     let puts = (0..1_000).map(|number| {

@@ -34,6 +34,7 @@ fn settings(member: MemberId) -> Settings {
         pre_vote: true,
         membership: Rules { strict: true, learners_max: 1 },
         feature_level_max: tenure_state::level::LATEST,
+        revision_skip: tenure_state::raise::Skip::Clock,
         leader_priority: 0,
         lessor: tenure_state::LessorLimits::default(),
         sweep: Pace { keys_per_step: 16, step_delay: Duration::from_millis(10) },
@@ -58,8 +59,7 @@ async fn node_passes_store_conformance_suite() {
     let member = MemberId(0xa1);
     let wal = Wal::open(Arc::new(Files), &home.path().join("wal"), WalOptions::default()).unwrap();
     let store = Store::in_memory(&Memory::default(), StoreOptions::default());
-    let peers =
-        Peers::new(ClusterId::from_members(&[member]), member, Arc::new(Tcp::default()), ELECTION_TIMEOUT);
+    let peers = Peers::new(ClusterId(1), member, Arc::new(Tcp::default()), ELECTION_TIMEOUT);
     let clock = Arc::new(SystemClock::start());
     let node = Node::start(settings(member), clock, peers, wal, store).await.unwrap();
     node.ready(member).await.unwrap();

@@ -188,7 +188,9 @@ async fn lease_without_keys_belongs_to_the_user_who_granted_it() {
     let renewals = other.request(stream::iter([LeaseKeepAliveRequest { id: 7 }]));
     let renewal = leases.lease_keep_alive(renewals).await.unwrap().into_inner().message().await;
     assert_eq!(renewal.unwrap_err().code(), Code::PermissionDenied);
-    let closed = sessions.close(other.request(CloseSessionRequest { session: 7 })).await;
+    let closed = SessionsClient::new(app.channel.clone())
+        .close(other.request(CloseSessionRequest { session: 7 }))
+        .await;
     assert_eq!(closed.unwrap_err().code(), Code::PermissionDenied);
     let revoked = leases.lease_revoke(other.request(LeaseRevokeRequest { id: 7 })).await;
     assert_eq!(revoked.unwrap_err().code(), Code::PermissionDenied);

@@ -30,7 +30,11 @@ fn write_data(member: &Server, name: &str) {
         call(member, "/v3/kv/put", &json!({"key": name, "value": format!("{number:04}"), "lease": lease}));
     }
     let session = call(member, "/v1/sessions/open", &json!({"ttl": 600}))["session"]["id"].take();
-    call(member, "/v1/locks/acquire", &json!({"name": name, "session": session}));
+    call(
+        member,
+        "/v1/locks/acquire",
+        &json!({"locks": [{"name": name}], "session_id": session, "owner_id": "a"}),
+    );
 }
 
 /// Returns the clients' keys, those of Tenure's services, and the leases.

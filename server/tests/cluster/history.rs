@@ -9,8 +9,6 @@ use tenure_harness::{Server, eventually, get, post};
 
 use super::support::{TIMEOUT, call};
 
-const WHEN_FULL: &str = "--compact-when-full";
-
 /// Writes about `bytes` to the key with this number. Returns the revision, or `None` if the store
 /// is full.
 fn put(member: &Server, key: usize, bytes: usize) -> Option<i64> {

@@ -24,6 +24,36 @@ fn assert_refused(member: &mut Server) {
     assert!(log.contains("has already been bootstrapped") && log.contains("member replace"), "{log}");
 }
 
+/// Grows a cluster from member 0, whose list names only itself, and wipes that member.
+fn wipe_first_of_grown_cluster(flag: &str) -> Cluster {
+    let mut cluster = Cluster::start(1);
+    write_key(&cluster.members[0]);
+    let added = add_member(&mut cluster);
+    cluster.members[added].restart();
+
+    wipe(&mut cluster.members[0]);
+    cluster.members[0].launch.extra_flags.push(flag.to_owned());
+    cluster
+}
+
+#[test]
+fn wiped_first_member_of_a_grown_cluster_waits_once_it_is_called() {
+    let mut cluster = wipe_first_of_grown_cluster("--initial-peer-wait=1m");
+    cluster.members[0].spawn();
+    wait_for_log(&cluster.members[0], "was called as a member of cluster");
+}
+
+#[test]
+fn wiped_first_member_of_a_grown_cluster_exits_if_it_is_called_late() {
+    let mut cluster = wipe_first_of_grown_cluster("--initial-peer-wait=0s");
+    cluster.members[1].kill();
+    cluster.members[0].restart();
+
+    cluster.members[1].spawn();
+    assert_refused(&mut cluster.members[0]);
+    assert_recoverable(&mut cluster.members[1]);
+}
+
 #[test]
 fn wiped_member_is_refused_and_can_be_replaced() {
     let mut cluster = Cluster::start(3);
@@ -82,25 +112,6 @@ fn wiped_minority_is_refused_until_data_is_restored() {
 }
 
 #[test]
-fn peer_that_has_applied_nothing_refuses_a_wiped_member() {
-    let mut cluster = Cluster::prepared(3, &[]);
-    cluster.start_members(&[0, 1]);
-    cluster.members[0].kill();
-    wipe(&mut cluster.members[1]);
-
-    // Leaves member 0 with nothing but the registration of member 1.
-    let data_dir = cluster.members[0].launch.data_dir.clone();
-    fs::remove_file(data_dir.join("IDENTITY")).unwrap();
-    for dir in ["wal", "state"] {
-        fs::remove_dir_all(data_dir.join(dir)).unwrap();
-    }
-
-    begin_waiting(&mut cluster.members[0]);
-    cluster.members[1].spawn();
-    assert_refused(&mut cluster.members[1]);
-}
-
-#[test]
 fn added_member_that_lost_data_is_refused() {
     let mut cluster = Cluster::start(1);
     let added = add_member(&mut cluster);
@@ -116,12 +127,12 @@ fn added_member_that_lost_data_is_refused() {
 }
 
 #[test]
-fn wiped_majority_stops_when_intact_member_returns() {
+fn wiped_majority_waits_for_the_intact_member_and_then_exits() {
     let mut cluster = Cluster::start(3);
     write_key(&cluster.members[0]);
     cluster.members[0].stop();
     cluster.members[1..].iter_mut().for_each(wipe);
-    cluster.start_members(&[1, 2]);
+    cluster.members[1..].iter_mut().for_each(begin_waiting);
 
     cluster.members[0].spawn();
     cluster.members[1..].iter_mut().for_each(assert_refused);
@@ -131,18 +142,19 @@ fn wiped_majority_stops_when_intact_member_returns() {
 #[test]
 #[ignore = "takes too long for the default run"]
 fn refounded_cluster_does_not_merge_with_the_original() {
-    let mut cluster = Cluster::prepared(3, &[]);
-    cluster.start_members(&[0, 1]);
+    let mut cluster = Cluster::start(3);
     write_key(&cluster.members[0]);
-    cluster.members[0].stop();
-    wipe(&mut cluster.members[1]);
-    cluster.start_members(&[1, 2]);
+    cluster.members.iter_mut().for_each(Server::kill);
+    cluster.members.iter_mut().for_each(|member| _ = member.launch.data_dir.set_extension("empty"));
+    cluster.start_all();
 
+    cluster.members[0].kill();
+    cluster.members[0].launch.data_dir.set_extension("");
     cluster.members[0].spawn();
-    assert_refused(&mut cluster.members[1]);
-    for member in [0, 2] {
-        wait_for_log(&cluster.members[member], "a member was restarted without its data");
-    }
+    wait_for_log(&cluster.members[0], "belongs to cluster");
+    assert!(!has_key(&cluster.members[1]));
+
+    cluster.members[1..].iter_mut().for_each(Server::kill);
     assert_recoverable(&mut cluster.members[0]);
 }
 

@@ -2,21 +2,19 @@
 //! cluster above its own level.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 
 use serde_json::json;
 use tenure_data::entry::Proposal;
 use tenure_disk::Files;
 use tenure_disk::wal::{Wal, WalOptions};
 use tenure_grpc::internal::feature_level_client::FeatureLevelClient;
-use tenure_grpc::internal::feature_level_server::{FeatureLevel, FeatureLevelServer};
 use tenure_harness::{Cluster, Launch, Server, earlier_level, earlier_program, eventually, post};
-use tenure_proto::internal::{KnownLevelRequest, KnownLevelResponse};
+use tenure_proto::internal::KnownLevelRequest;
 use tenure_state::level::{self, LATEST, OLDEST};
-use tonic::transport::server::TcpIncoming;
-use tonic::{Request, Response, Status};
+use tonic::Request;
 
 use super::rpcs::call_all;
+use super::stand_in::StandIn;
 use super::support::{
     TIMEOUT, add_member, call, has_key, wait_for_any_log, wait_for_level, wait_for_log, wait_for_snapshot,
     write_key,
@@ -24,28 +22,10 @@ use super::support::{
 
 const FLAGS: [&str; 3] = ["--strict-reconfig-check=false", "--bcrypt-cost=4", "--election-timeout=2000"];
 
-/// A stand-in for a member that only reports a feature level.
-struct ReportsLevel(Arc<AtomicU32>);
-
-#[tonic::async_trait]
-impl FeatureLevel for ReportsLevel {
-    async fn known_level(
-        &self,
-        _: Request<KnownLevelRequest>,
-    ) -> Result<Response<KnownLevelResponse>, Status> {
-        Ok(Response::new(KnownLevelResponse { level: self.0.load(Ordering::Relaxed) }))
-    }
-}
-
-/// Starts a cluster whose last founder is a stand-in, and returns the level that it reports.
-fn cluster_at_level(size: usize, level: u32) -> (Cluster, Arc<AtomicU32>) {
+/// Starts a cluster whose last founder is a stand-in that reports `level`.
+fn cluster_at_level(size: usize, level: u32) -> (Cluster, Arc<StandIn>) {
     let mut cluster = Cluster::prepared(size, &FLAGS);
-    let reported = Arc::new(AtomicU32::new(level));
-    let address = ([127, 0, 0, 1], cluster.members[size - 1].launch.peer_port).into();
-    let service = FeatureLevelServer::new(ReportsLevel(reported.clone()));
-    let incoming = TcpIncoming::bind(address).unwrap();
-    tokio::spawn(async { tonic::transport::Server::builder().serve_with_incoming(service, incoming).await });
-
+    let reported = StandIn::start(&cluster.members[size - 1], level);
     cluster.start_members(&(0..size - 1).collect::<Vec<_>>());
     (cluster, reported)
 }
@@ -114,7 +94,7 @@ async fn lagging_follower_accepts_commands_of_raised_level() {
         call(&cluster.members[leader], "/v3/kv/put", &json!({"key": "a2V5", "value": "A".repeat(1 << 20)}));
     }
 
-    reported.store(LATEST, Ordering::Relaxed);
+    reported.set_level(LATEST);
     follower.resume();
     wait_for_level(&cluster, LATEST);
     call(follower, "/v1/elections/policy", &policy);
@@ -177,14 +157,6 @@ fn assert_joins_only_at_the_level(cluster: &mut Cluster, late: usize) {
     cluster.members[late].launch.program = Launch::program_under_test();
     cluster.members[late].restart();
     assert!(has_key(&cluster.members[late]));
-}
-
-#[test]
-#[ignore = "needs an earlier release: TENURE_EARLIER=path/to/tenured"]
-fn late_earlier_release_founder_joins_only_at_the_level() {
-    let mut cluster = Cluster::prepared(3, &[]);
-    cluster.start_members(&[0, 1]);
-    assert_joins_only_at_the_level(&mut cluster, 2);
 }
 
 #[test]

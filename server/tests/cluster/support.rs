@@ -3,6 +3,11 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use tenure_data::backup::VerifiedBackup;
+use tenure_data::bootstrap::Bootstrap;
+use tenure_data::init::empty_backup;
+use tenure_data::restore::{Plan, restore};
+use tenure_data::urls::parse_peer_urls;
 use tenure_grpc::etcdserverpb::cluster_client::ClusterClient;
 use tenure_harness::{Cluster, Server, eventually, post};
 use tenure_proto::etcdserverpb::{Member, MemberListRequest};
@@ -10,7 +15,7 @@ use tonic::transport::{Channel, Endpoint};
 
 /// Time limit for anything that a healthy cluster does within one or two elections.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
-pub const WAITING: &str = "is waiting for a quorum";
+pub const WAITING: &str = "is waiting for all members";
 
 /// Returns a channel to a member. It connects with its first request.
 pub fn channel(cluster: &Cluster, member: usize) -> Channel {
@@ -55,6 +60,27 @@ pub fn call(member: &Server, path: &str, request: &Value) -> Value {
 /// Returns the ID that a running member reports for itself, as the JSON API takes it.
 pub fn own_id(member: &Server) -> Value {
     call(member, "/v3/maintenance/status", &json!({}))["header"]["member_id"].take()
+}
+
+/// Writes a member's data directory as `tenure init` does, so that a majority can found the cluster.
+pub fn init(member: &Server) {
+    let backup = empty_backup(&[].into()).unwrap();
+    let peer_urls = parse_peer_urls(&member.launch.peer_url()).unwrap();
+    let plan = Plan {
+        bootstrap: Bootstrap::single_member("default", &peer_urls, "etcd-cluster").unwrap(),
+        has_members: false,
+        data_dir: member.launch.data_dir.clone(),
+        wal_dir: None,
+        bump: None,
+        replaces: None,
+        mark_compacted: true,
+    };
+    restore(&plan, &VerifiedBackup::verify(backup.as_slice()).unwrap(), backup.as_slice()).unwrap();
+}
+
+/// Returns the response header of a linearizable read.
+pub fn header(member: &Server) -> Value {
+    call(member, "/v3/kv/range", &json!({"key": "a2V5"}))["header"].take()
 }
 
 /// Adds a member through member 0, without starting it.

@@ -38,6 +38,7 @@ fn settings() -> Settings {
         pre_vote: true,
         membership: Rules { strict: true, learners_max: 1 },
         feature_level_max: tenure_state::level::LATEST,
+        revision_skip: tenure_state::raise::Skip::Clock,
         leader_priority: 0,
         lessor: tenure_state::LessorLimits::default(),
         sweep: Pace { keys_per_step: 1_000, step_delay: Duration::from_millis(1) },

@@ -178,8 +178,12 @@ async fn follower_with_a_hung_disk_does_not_fill_the_log_of_the_leader() {
     // Dropped before the cluster, because a process that waits for a stalled disk cannot be killed.
     let volume = Volume::new(home.path()).unwrap();
     cluster.members[2].launch.data_dir = volume.path().join("data");
-    cluster.start_members(&[0, 1]);
-    cluster.start_members(&[2]);
+    // The member with the volume must follow.
+    cluster.members[0].launch.extra_flags.push("--leader-priority=1".to_owned());
+    cluster.start_all();
+    while cluster.leader().await != 0 {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
     cluster.wait_until_caught_up(2).await;
     let leader = &cluster.members[cluster.leader().await];
     let mut writer = Writer::connect(leader).await;

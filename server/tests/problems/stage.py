@@ -125,6 +125,7 @@ class Stage:
             cert_file=self.home / "member.crt",
             key_file=self.home / "member.key",
             quota_backend_bytes=4 * MIB,
+            compact_when_full="false",
             **self.flags,
         )
 

@@ -289,36 +289,6 @@ async fn long_revisions_cause_a_warning_and_no_raise_avoids_them() {
 
 #[test]
 #[ignore = "needs etcd from .ci/peers.sh"]
-fn migration_warns_if_the_target_has_the_cluster_id_of_the_source() {
-    // A single member never connects to its advertised peer URL, which determines the cluster ID.
-    let peer_url = format!("http://127.0.0.1:{}", free_ports(1));
-    let advertise = format!("--initial-advertise-peer-urls={peer_url}");
-    let start = |program, token: &str| {
-        let home = tempfile::tempdir().unwrap();
-        let mut launch = Launch::single_member(program, home.path());
-        launch.initial_cluster = Some(format!("{}={peer_url}", launch.name));
-        launch.extra_flags = vec![advertise.clone(), format!("--initial-cluster-token={token}")];
-        Single { server: Server::start_as(launch, home) }
-    };
-
-    let source = start(NEW.server(), "old");
-    let home = tempfile::tempdir().unwrap();
-    let file = home.path().join("etcd.db").display().to_string();
-    let save = etcdctl(NEW).args(["--endpoints", &source.address(), "snapshot", "save", &file]).output();
-    assert!(save.unwrap().status.success());
-
-    for token in ["old", "new"] {
-        let target = start(Launch::program_under_test(), token);
-        for flags in [format!("--from-snapshot {file}"), format!("--from {} --once", source.address())] {
-            let text = printed(&target.run(&format!("migrate {flags}")));
-            assert!(text.contains("both sides agree"), "{text}");
-            assert_eq!(text.contains("--initial-cluster-token"), token == "old", "{text}");
-        }
-    }
-}
-
-#[test]
-#[ignore = "needs etcd from .ci/peers.sh"]
 fn migration_reports_v2_keys_instead_of_agreement() {
     let home = tempfile::tempdir().unwrap();
     let mut launch = Launch::single_member(NEW.server(), home.path());

@@ -128,20 +128,22 @@ fn doctor_finds_unstarted_members_and_foreign_endpoints() {
 #[test]
 #[ignore = "takes too long for the default run"]
 fn doctor_tells_two_processes_with_one_id_from_two_addresses() {
-    let server = Server::start();
+    let mut server = Server::start();
     let endpoint = server.endpoint();
     expect_findings(&format!("{endpoint},{endpoint},localhost:{}", server.launch.client_port), &[], &[]);
 
-    // The IDs are derived from the advertised peer URL.
+    // A copy that starts before its original is not refused.
     let home = tempfile::tempdir().unwrap();
-    let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
-    let peer_url = server.launch.peer_url();
-    launch.initial_cluster = Some(format!("default={peer_url}"));
-    launch.extra_flags.push(format!("--initial-advertise-peer-urls={peer_url}"));
+    let launch = Launch::single_member(Launch::program_under_test(), home.path());
+    server.stop();
+    let mut copy = std::process::Command::new("cp");
+    assert!(copy.arg("-a").args([&server.launch.data_dir, &launch.data_dir]).status().unwrap().success());
     let twin = Server::start_as(launch, home);
+    server.restart();
 
     let both = format!("{endpoint},{}", twin.endpoint());
-    expect_findings(&both, &[], &["duplicate-member"]);
+    let report = String::from_utf8(tenure(&["doctor", "--endpoints", &both]).stdout).unwrap();
+    assert!(report.contains("[duplicate-member]"), "{report}");
     let output = tenure(&["endpoint", "status", "--cluster", "--endpoints", &both]);
     assert!(String::from_utf8(output.stderr).unwrap().contains("different processes respond as member"));
 }
@@ -182,7 +184,7 @@ fn doctor_reads_the_disk_space_from_the_metrics() {
 
 #[tokio::test]
 async fn doctor_finds_low_space_and_alarms() {
-    let cluster = Cluster::start_with(1, &["--quota-backend-bytes", "100000"]);
+    let cluster = Cluster::start_with(1, &["--quota-backend-bytes", "100000", "--compact-when-full=false"]);
     let endpoint = cluster.members[0].endpoint();
     run_ok(&["put", "a", &"x".repeat(92_000), "--endpoints", &endpoint]);
     run_ok(&["put", "a", "small", "--endpoints", &endpoint]);
@@ -271,10 +273,13 @@ fn doctor_reports_checks_that_it_could_not_run() {
 #[ignore = "needs an earlier release in TENURE_EARLIER"]
 fn doctor_finds_a_member_of_an_earlier_release() {
     let mut cluster = Cluster::prepared(3, &[]);
-    cluster.members[0].launch.program = earlier_program();
-    // A quorum without the earlier member would raise the feature level, and so exclude it.
-    cluster.start_members(&[0, 1]);
-    cluster.start_members(&[2]);
+    cluster.members.iter_mut().for_each(|member| member.launch.program = earlier_program());
+    cluster.start_all();
+    for member in &mut cluster.members[1..] {
+        member.stop();
+        member.launch.program = Launch::program_under_test();
+        member.restart();
+    }
     let endpoint = cluster.members[1].endpoint();
 
     // Until the version number or the level is raised after a release, the two builds look alike.

@@ -308,6 +308,12 @@ fn instance_is_registered_while_its_command_runs() {
 #[test]
 fn watch_reports_removals_after_reconnecting() {
     let mut server = tenure_harness::Server::start();
+    let copy = server.launch.data_dir.with_extension("copy");
+    server.stop();
+    let copied = std::process::Command::new("cp").arg("-a").args([&server.launch.data_dir, &copy]).status();
+    assert!(copied.unwrap().success());
+    server.restart();
+
     let endpoint = server.endpoint();
     let output = tempfile::Builder::new().append(true).tempfile().unwrap();
     let printed = |text: &str| std::fs::read_to_string(output.path()).unwrap().contains(text);
@@ -325,7 +331,7 @@ fn watch_reports_removals_after_reconnecting() {
 
     drop(holders);
     server.kill();
-    std::fs::remove_dir_all(&server.launch.data_dir).unwrap();
+    server.launch.data_dir = copy;
     server.restart();
     until("both are reported as gone", || printed("free") && printed("w1  removed"));
 }

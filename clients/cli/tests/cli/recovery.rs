@@ -182,12 +182,10 @@ fn assert_waits(member: &Server, reason: &str) {
     assert!(!member.latest_log().contains("ready to serve"));
 }
 
-/// The founders' third member never starts, so the backup has the lowest feature level.
 #[tokio::test]
 #[ignore = "takes too long for the default run"]
 async fn restore_raises_revision_once_despite_crash_and_late_member() {
-    let mut original = Cluster::prepared(3, &[]);
-    start_all(&mut original.members[..2]);
+    let original = Cluster::start(3);
     let backup = save(&original.members[0]);
     drop(original);
     let previous = token(&restored(&backup, &[]));

@@ -169,11 +169,7 @@ async fn invalid_restore_leaves_the_target_untouched() {
     let (code, stderr) = restore(&damaged_file, &[]);
     assert!(code == 4 && stderr.contains("is not a Tenure backup"), "{code}: {stderr}");
 
-    let (initial_cluster, peer_url) = Cluster::initial_cluster(port, 1, 0);
-    let same =
-        ["--name", "m1", "--initial-cluster", &initial_cluster, "--initial-advertise-peer-urls", &peer_url];
-    let (code, stderr) = restore(&file, &[&same[..], &["--initial-cluster-token", "etcd-cluster"]].concat());
-    assert!(code == 1 && stderr.contains("would have the same id"), "{code}: {stderr}");
+    let (initial_cluster, _) = Cluster::initial_cluster(port, 1, 0);
     let (code, stderr) = restore(&file, &["--name", "stranger", "--initial-cluster", &initial_cluster]);
     assert!(code == 1 && stderr.contains("stranger"), "{code}: {stderr}");
     let (code, stderr) = restore(&file, &["--mark-compacted", "false"]);

@@ -156,8 +156,8 @@ spec:
             {{- with .Values.history }}
             - --auto-compaction-retention={{ . }}
             {{- end }}
-            {{- if .Values.compactWhenFull }}
-            - --compact-when-full=true
+            {{- if eq (toString .Values.compactWhenFull) "false" }}
+            - --compact-when-full=false
             {{- end }}
             {{- range .Values.flags }}
             - {{ quote . }}

@@ -3,11 +3,13 @@
 //!
 //! Lists of members go stale, so an empty member may not know the address of the seed. The seed
 //! therefore *invites* the members of its own list, by sending its address with its queries. A member
-//! that was invited never founds an empty cluster, and a seed counts only invited members.
+//! that was invited never founds an empty cluster, and a seed counts only invited members. Nor does a
+//! member that a cluster has called, as one that has grown calls its first member.
 
 use tenure_proto::internal::DescribeRequest;
 
 use super::{Candidate, Data, Decision, Response, Wait};
+use crate::ids::ClusterId;
 use crate::urls::Address;
 
 /// Maximum number of addresses that an empty member learns from invitations.
@@ -25,11 +27,20 @@ pub struct Search {
     was_free: bool,
     /// For an empty member: the members that have invited it, and the seeds that it has seen.
     inviters: Vec<Address>,
+    /// For an empty member: a cluster that has called it as one of its members.
+    pub caller: Option<ClusterId>,
 }
 
 impl Search {
     pub fn new(candidate: Candidate, may_found: bool) -> Search {
-        Search { candidate, may_found, is_inviting: false, was_free: false, inviters: Vec::new() }
+        Search {
+            candidate,
+            may_found,
+            is_inviting: false,
+            was_free: false,
+            inviters: Vec::new(),
+            caller: None,
+        }
     }
 
     /// Records an invitation. A seed ignores it.
@@ -98,8 +109,12 @@ impl Search {
                 self.accept(seed.clone());
                 Decision::Wait(Wait::Seed(seed))
             }
-            (Decision::Found | Decision::Wait(Wait::Majority { .. }), _) if !self.may_found => {
-                Decision::Wait(Wait::Cluster)
+            (decision @ (Decision::Found | Decision::Wait(Wait::AllEmpty { .. } | Wait::Member(_))), _) => {
+                match self.caller {
+                    _ if !self.may_found => Decision::Wait(Wait::Cluster),
+                    Some(cluster) => Decision::Wait(Wait::Called(cluster)),
+                    None => decision,
+                }
             }
             (decision, _) => decision,
         }

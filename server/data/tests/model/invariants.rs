@@ -28,12 +28,6 @@ fn missed_each_other(state: &State, first: Hosts, second: Hosts) -> bool {
     members(first).any(|a| members(second).any(|b| missed(a, b) && missed(b, a)))
 }
 
-/// Limit: an empty majority that could not reach a seed founds an empty cluster.
-fn is_empty_majority_that_missed(model: &Model, state: &State, cluster: usize, seeds: Hosts) -> bool {
-    let is_founder = |host: &&Host| host.cluster == Some(cluster) && host.missed & seeds != 0;
-    model.clusters[cluster].origin == Directory::Empty && state.hosts.iter().any(|host| is_founder(&host))
-}
-
 /// Checks invariant 2, and with it 4: a forced member stops only a cluster that serves beside it.
 pub fn check_state(model: &Model, state: &State) -> Result<(), String> {
     let serving = model.serving_clusters(state);
@@ -41,9 +35,7 @@ pub fn check_state(model: &Model, state: &State) -> Result<(), String> {
         for &(second, second_hosts) in &serving[position + 1..] {
             let mut hosts = members(first_hosts | second_hosts);
             let is_excused = hosts.any(|index| is_empty_and_alone(model, index, &state.hosts[index]))
-                || missed_each_other(state, first_hosts, second_hosts)
-                || is_empty_majority_that_missed(model, state, first, second_hosts)
-                || is_empty_majority_that_missed(model, state, second, first_hosts);
+                || missed_each_other(state, first_hosts, second_hosts);
             if !is_excused {
                 let is_forced = model.clusters[first].is_forced || model.clusters[second].is_forced;
                 let invariants = if is_forced { "invariants 2 and 4" } else { "invariant 2" };

@@ -94,7 +94,6 @@ fn restore_everything(site: &mut Site) -> Verdict {
     let members = site.members(PRODUCTION);
     let seed = any_member(site);
     members.iter().for_each(|host| site.wipe(*host));
-    site.forget(PRODUCTION);
 
     let is_misplaced = site.draw(4) == 0;
     if !is_misplaced {

@@ -9,7 +9,7 @@ use tenure_data::founding::{Candidate, Data, Decision, Response};
 use tenure_data::ids::{ClusterId, MemberId};
 use tenure_data::recovery::{Seed, replaces};
 use tenure_data::urls::Address;
-use tenure_proto::internal::{ClusterDescription, LogPosition, Node, StoredMember, Timeline};
+use tenure_proto::internal::{ClusterDescription, LogPosition, Node, StoredMember, Timeline, Vacancy};
 use tenure_state::Revision;
 use tenure_state::raise::Skip;
 
@@ -206,7 +206,7 @@ impl Model {
     pub fn new(count: usize, bug: Option<Bug>) -> Model {
         let mut model = Model { count, clusters: Vec::new(), bug, outcomes: HashMap::new() };
         let all = model.all();
-        let timeline = empty_cluster(all);
+        let timeline = empty_cluster(all, 0);
         model.clusters.push(Cluster {
             timeline,
             hosts: all,
@@ -385,7 +385,15 @@ impl Model {
         let host = &state.hosts[index];
         host.appearance()?;
         if host.is_candidate {
-            return Some(self.candidate(index, host).description());
+            let vacancy = match (host.directory, host.flags) {
+                (Directory::Empty, Flags::Existing) => Vacancy::Joiner,
+                (Directory::Empty, _) => Vacancy::Founder,
+                _ => Vacancy::None,
+            };
+            return Some(ClusterDescription {
+                vacancy: vacancy.into(),
+                ..self.candidate(index, host).description()
+            });
         }
 
         let Cluster { timeline, hosts, origin, .. } = &self.clusters[host.cluster?];
@@ -398,9 +406,9 @@ impl Model {
         let mut listed: Vec<_> = members(*hosts).zip(&timeline.members).map(member).collect();
         let local_id = listed[members(*hosts).position(|other| other == index)?].id;
 
-        // An empty member learns the list from the first leader.
+        // An empty member that is no founder learns the list from the first leader.
         let was_empty = host.directory == Directory::Empty;
-        if was_empty && host.seen == 0 {
+        if was_empty && host.seen == 0 && *origin != Directory::Empty {
             listed.clear();
         }
         let has_timeline =
@@ -420,7 +428,7 @@ impl Model {
         let is_forced = host.flags == Flags::Forced && !is_empty;
         let hosts = if is_forced { 1 << index } else { self.configured(index, host) };
         let timeline =
-            if is_empty { empty_cluster(hosts) } else { self.timeline(index, host, responses, round) };
+            if is_empty { empty_cluster(hosts, round) } else { self.timeline(index, host, responses, round) };
 
         let origin = host.directory;
         let is_same = |known: &Cluster| known.timeline == timeline && known.origin == origin;
@@ -521,18 +529,12 @@ impl Model {
     }
 }
 
-/// Describes a cluster that empty members found. Its ids follow from its members.
-fn empty_cluster(hosts: Hosts) -> Timeline {
+/// Describes a cluster that empty members found. Its id stands for a random number.
+fn empty_cluster(hosts: Hosts, round: u64) -> Timeline {
     let node =
         |index| Node { id: index as u64 + 1, peer_urls: address(index).to_strings(), voter_wanted: true };
     let members = members(hosts).map(node).collect();
-    Timeline {
-        cluster: u64::from(hosts) + 100,
-        members,
-        revision: 1,
-        auth_revision: 1,
-        ..Timeline::default()
-    }
+    Timeline { cluster: hash(&(hosts, round)), members, revision: 1, auth_revision: 1, ..Timeline::default() }
 }
 
 pub fn hash(value: &impl std::hash::Hash) -> u64 {

@@ -18,7 +18,7 @@ pub struct Memory {
     medium: Arc<Mutex<Medium>>,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Medium {
     /// Everything committed.
     committed: Arc<Tables>,
@@ -30,6 +30,11 @@ struct Medium {
 }
 
 impl Memory {
+    /// Returns an independent copy, including unsynced batches.
+    pub fn fork(&self) -> Memory {
+        Memory { medium: Arc::new(Mutex::new(self.medium.lock().clone())) }
+    }
+
     /// Returns the number of batches that are committed but not synced.
     pub fn unsynced(&self) -> usize {
         self.medium.lock().unsynced.len()

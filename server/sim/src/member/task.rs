@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::error::Error;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -14,16 +14,19 @@ use tenure_disk::store::{Memory, Store, StoreOptions};
 use tenure_disk::wal::{Wal, WalOptions, Workers};
 use tenure_disk::{Disk, FakeDisk};
 use tenure_state::LessorLimits;
-use tenured::joining;
+use tenure_state::raise::Skip;
+use tenured::joining::{self, Founding, Survey};
 use tenured::metrics::{Meters, Registry};
 use tenured::node::{Node, Pace, Retention, Rules, Settings};
 use tenured::peers::incarnations::Stage;
 use tenured::peers::{self, Peers};
+use tenured::process::readiness::Readiness;
 use tenured::runtime::clock::Clock;
 use tenured::runtime::ids::Rng;
 use tenured::transport::net::Net;
 use tenured::transport::tls::Schemes;
 use tokio::sync::{oneshot, watch};
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::client_port::ClientPort;
@@ -61,8 +64,9 @@ impl Clock for LocalClock {
 pub struct MemberTask {
     pub index: usize,
     pub config: ClusterConfig,
-    pub identity: Identity,
-    pub is_claimed: Arc<AtomicBool>,
+    /// `None` if the member has to found or join a cluster.
+    pub identity: Option<Identity>,
+    pub is_claimed: bool,
     pub flags: Option<Arc<tenured::config::Config>>,
     pub disk: FakeDisk,
     pub memory: Memory,
@@ -79,27 +83,37 @@ impl MemberTask {
         self.serve(rng, stopped).await.map_err(|error| error.to_string())
     }
 
-    async fn serve(&self, rng: Rng, mut stopped: oneshot::Receiver<()>) -> Result<(), Failure> {
+    async fn serve(&self, mut rng: Rng, mut stopped: oneshot::Receiver<()>) -> Result<(), Failure> {
+        let port = peers::Port::new(self.clock.clone(), self.config.election);
+        let mut peer_server = None;
+        let identity = match self.identity.clone() {
+            Some(identity) => identity,
+            None => {
+                peer_server = Some(self.listen_to_peers(&port).await?);
+                self.resolve_identity(&port, rng.next_u64()).await?
+            }
+        };
+
         let registry = Arc::new(Registry::default());
-        let node = self.start_node(rng, &registry).await?;
+        let node = self.start_node(&identity, rng, &registry).await?;
         self.published.lock().handles = Some(handles(&node));
 
-        let mut clients =
-            self.flags.clone().map(|flags| ClientPort::new(flags, &node, &self.identity, registry));
-        let port = peers::Port::new(self.clock.clone(), self.config.election);
+        let mut clients = self.flags.clone().map(|flags| ClientPort::new(flags, &node, &identity, registry));
         port.open(node.peer_services(clients.iter().flat_map(ClientPort::peer_services)), node.peers.clone());
-        let listener = self.net.listen(Network::address(self.index), PLAIN).await?;
-        let peer_server = tokio::spawn(port.serve(listener, std::future::pending()));
+        let peer_server = match peer_server {
+            Some(server) => server,
+            None => self.listen_to_peers(&port).await?,
+        };
 
         // An error of `stopped` also means that the member must stop: the sender was dropped.
         let is_ready = tokio::select! {
             biased;
             _ = &mut stopped => false,
-            ready = self.wait_until_ready(&node) => ready.map(|()| true)?,
+            ready = self.wait_until_ready(&node, &identity) => ready.map(|()| true)?,
         };
 
         if let Some(clients) = clients.take_if(|_| is_ready) {
-            self.serve_clients(&node, clients, stopped).await?;
+            self.serve_clients(&node, &identity, clients, stopped).await?;
         } else if is_ready {
             self.published.lock().serving = true;
             let _ = stopped.await;
@@ -111,18 +125,42 @@ impl MemberTask {
         Ok(())
     }
 
-    async fn start_node(&self, mut rng: Rng, registry: &Arc<Registry>) -> Result<Node, Failure> {
-        let settings = self.settings(rng.next_u64(), registry);
+    async fn listen_to_peers(&self, port: &peers::Port) -> Result<JoinHandle<()>, Failure> {
+        let listener = self.net.listen(Network::address(self.index), PLAIN).await?;
+        Ok(tokio::spawn(port.clone().serve(listener, std::future::pending())))
+    }
+
+    async fn resolve_identity(&self, port: &peers::Port, random: u64) -> Result<Identity, Failure> {
+        let flags = self.flags.as_ref().ok_or("only a complete member can look for its cluster")?;
+        let founding = Founding { random, sole_wait: flags.initial_peer_wait() };
+        let readiness = Readiness::default();
+        let timeout = self.config.election;
+        let survey = Survey { net: &self.net, clock: &*self.clock, readiness: &readiness, port, timeout };
+
+        let state = flags.initial_cluster_state();
+        let (identity, _) = joining::resolve_identity(&flags.bootstrap()?, state, founding, survey).await?;
+        Ok(identity)
+    }
+
+    async fn start_node(
+        &self,
+        identity: &Identity,
+        mut rng: Rng,
+        registry: &Arc<Registry>,
+    ) -> Result<Node, Failure> {
+        let settings = self.settings(identity, rng.next_u64(), registry);
         let wal = Wal::open(Arc::new(self.disk.clone()), Path::new("/wal"), log_options())?;
         self.published.lock().wal = Some(wal.clone());
         let store = Store::in_memory(&self.memory, StoreOptions::default());
-        let Identity { cluster, member, .. } = self.identity;
-        let peers = Peers::new(cluster, member, self.net.clone(), self.config.election);
+        let peers = Peers::new(identity.cluster, identity.member, self.net.clone(), self.config.election);
 
         let incarnation = self.config.is_complete.then(|| rng.next_u64());
         tokio::spawn(drive_wal(wal.clone(), self.disk_ms.clone(), self.sync_ms.clone(), rng));
         if let Some(incarnation) = incarnation {
             self.open_incarnations(&peers, &wal, &store, incarnation).await?;
+            if identity.first_members.len() == 1 {
+                peers.incarnations().set_stage(Stage::Admitted);
+            }
         }
         Ok(Node::start(settings, self.clock.clone(), peers, wal, store).await?)
     }
@@ -137,34 +175,30 @@ impl MemberTask {
         let dir = Path::new("/data");
         self.disk.create_dir(dir)?;
         let disk = Arc::new(self.disk.clone());
-        let is_claimed = self.is_claimed.load(Ordering::Relaxed);
-        tokio::spawn(joining::open_incarnations(peers, disk, dir, wal, store, is_claimed, new).await?);
-
-        if self.identity.first_members.len() == 1 {
-            peers.incarnations().set_stage(Stage::Admitted);
-        }
+        tokio::spawn(joining::open_incarnations(peers, disk, dir, wal, store, self.is_claimed, new).await?);
         Ok(())
     }
 
-    async fn wait_until_ready(&self, node: &Node) -> Result<(), Failure> {
+    async fn wait_until_ready(&self, node: &Node, identity: &Identity) -> Result<(), Failure> {
         let claim = || {
-            self.is_claimed.store(true, Ordering::Relaxed);
+            self.published.lock().claimed = Some(identity.clone());
             Ok::<(), joining::Error>(())
         };
-        node.join_cluster(&self.identity, &self.net, self.config.election, claim).await?;
-        Ok(node.ready(self.identity.member).await?)
+        node.join_cluster(identity, &self.net, self.config.election, claim).await?;
+        Ok(node.ready(identity.member).await?)
     }
 
     /// Serves the API until `stopped` fires, then hands over the leadership and drains the calls.
     async fn serve_clients(
         &self,
         node: &Node,
+        identity: &Identity,
         clients: ClientPort,
         stopped: oneshot::Receiver<()>,
     ) -> Result<(), Failure> {
         let listener = self.net.listen(Network::client_address(self.index), PLAIN).await?;
         let (stop, stopping) = watch::channel(false);
-        let server = tokio::spawn(clients.serve(node, &self.identity, listener, stopping));
+        let server = tokio::spawn(clients.serve(node, identity, listener, stopping));
         node.readiness.set_serving();
         self.published.lock().serving = true;
 
@@ -179,13 +213,18 @@ impl MemberTask {
         Ok(())
     }
 
-    fn settings(&self, first_proposal_number: u64, registry: &Arc<Registry>) -> Settings {
+    fn settings(
+        &self,
+        identity: &Identity,
+        first_proposal_number: u64,
+        registry: &Arc<Registry>,
+    ) -> Settings {
         Settings {
-            member: self.identity.member,
+            member: identity.member,
             name: format!("m{}", self.index + 1),
             client_urls: vec![format!("http://{}", Network::client_address(self.index))],
-            founders: match self.identity.origin {
-                Origin::Founded => self.identity.first_members.clone(),
+            founders: match identity.origin {
+                Origin::Founded => identity.first_members.clone(),
                 Origin::Joined => BTreeMap::new(),
             },
             heartbeat: self.config.heartbeat,
@@ -207,13 +246,14 @@ impl MemberTask {
             event_history: true,
             watch_progress_interval: Duration::from_secs(2),
             first_proposal_number,
-            readiness: tenured::process::readiness::Readiness::default(),
+            readiness: Readiness::default(),
             meters: Arc::new(Meters::new(registry, Duration::MAX)),
             // Disabled, because the simulation's invariants compare more than this check does.
             corruption_check_interval: Duration::ZERO,
-            token: self.identity.token.clone(),
+            token: identity.token.clone(),
             membership: Rules { strict: true, learners_max: 1 },
-            feature_level_max: tenure_state::level::LATEST,
+            feature_level_max: self.config.feature_level_max,
+            revision_skip: Skip::Clock,
             leader_priority: 0,
         }
     }

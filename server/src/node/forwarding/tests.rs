@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
 
-use bytes::Bytes;
 use futures::task::ArcWake;
 use tenure_data::entry::ProposalTrailer;
 use tenure_state::{Response, Revision};

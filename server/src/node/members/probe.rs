@@ -1,5 +1,7 @@
 //! Checks which members respond to this one, and reads their progress and their wall clocks.
 
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use tenure_grpc::internal::joining_client::JoiningClient;
 use tenure_proto::internal::DescribeRequest;
 use tenure_recipes::problems::clocks::Reading;
@@ -7,12 +9,14 @@ use tenure_recipes::problems::clocks::Reading;
 use super::Members;
 use crate::peers::Lane;
 
+/// Maximum difference between wall clocks that agree, in milliseconds.
+const AGREEMENT_MS: u64 = 1_000;
+
 /// The state of a member that responds.
 #[derive(Clone, Copy)]
 pub struct Probed {
     pub applied: u64,
-    /// `None` if the member is too old to report its time.
-    pub clock: Option<Reading>,
+    pub clock: Reading,
 }
 
 impl Members {
@@ -20,43 +24,50 @@ impl Members {
     /// quorum.
     pub async fn probe(&self, member: u64) -> Option<Probed> {
         if member == self.membership.local_id.0 {
-            return Some(Probed {
-                applied: self.consensus.progress().applied,
-                clock: Some(Reading::default()),
-            });
+            return Some(Probed { applied: self.consensus.progress().applied, clock: Reading::default() });
         }
 
-        // Another cluster may have taken over the address.
-        let (cluster, probed) = self.probe_address(member).await?;
-        (cluster == self.membership.peers.cluster().0).then_some(probed)
-    }
-
-    /// Returns the cluster ID and the state of the process at another member's address.
-    async fn probe_address(&self, member: u64) -> Option<(u64, Probed)> {
         let mut client = JoiningClient::new(self.membership.peers.channel(member, Lane::Forwarding)?);
         let sent_ms = self.clock.now_ms();
         let sent_unix_ms = self.clock.unix_ms();
         let call = client.describe(DescribeRequest::default());
         let response = tokio::time::timeout(self.settings.election_timeout, call).await;
         let description = response.ok()?.ok()?.into_inner();
+        // Another cluster may have taken over the address.
+        if description.cluster != self.membership.peers.cluster().0 {
+            return None;
+        }
 
         // Assume that the remote clock was read halfway through the round trip.
         let round_trip_ms = self.clock.now_ms() - sent_ms;
         let ahead_ms = description.unix_ms.wrapping_sub(sent_unix_ms + round_trip_ms / 2).cast_signed();
-        let clock = (description.unix_ms > 0).then_some(Reading { ahead_ms, round_trip_ms });
-        Some((description.cluster, Probed { applied: description.applied, clock }))
+        Some(Probed { applied: description.applied, clock: Reading { ahead_ms, round_trip_ms } })
     }
 
-    /// Returns the median wall-clock time of the reachable members (the upper median on a tie).
+    /// Returns the median wall-clock time of the voters that respond, and the lower one on a tie,
+    /// because a raise of the revision cannot be undone.
+    ///
+    /// A majority that agrees includes the median, so a silent member delays the result only if the
+    /// clocks differ.
     pub async fn median_unix_ms(&self) -> u64 {
-        // Offsets are relative to this member's clock, so its own is 0.
-        let mut ahead_ms = vec![0];
-        for other in self.ids().into_iter().filter(|id| *id != self.membership.local_id.0) {
-            ahead_ms
-                .extend(self.probe_address(other).await.and_then(|(_, probed)| Some(probed.clock?.ahead_ms)));
+        let voters = self.consensus.voters();
+        let majority = voters.len() / 2 + 1;
+        let mut probes: FuturesUnordered<_> = voters.iter().map(|voter| self.probe(*voter)).collect();
+
+        // Offsets are relative to this member's clock.
+        let mut ahead_ms: Vec<i64> = Vec::new();
+        while let Some(probed) = probes.next().await {
+            ahead_ms.extend(probed.map(|probed| probed.clock.ahead_ms));
+            ahead_ms.sort_unstable();
+            if ahead_ms
+                .windows(majority)
+                .any(|clocks| clocks[0].abs_diff(clocks[majority - 1]) <= AGREEMENT_MS)
+            {
+                break;
+            }
         }
 
-        ahead_ms.sort_unstable();
-        self.clock.unix_ms().saturating_add_signed(ahead_ms[ahead_ms.len() / 2])
+        let median_ms = ahead_ms.get(ahead_ms.len().saturating_sub(1) / 2);
+        self.clock.unix_ms().saturating_add_signed(median_ms.copied().unwrap_or(0))
     }
 }

@@ -8,7 +8,7 @@ use tenure_grpc::internal::joining_server::{Joining, JoiningServer};
 use tenure_grpc::internal::reconfiguration_server::{Reconfiguration, ReconfigurationServer};
 use tenure_proto::internal::membership_outcome::Refusal;
 use tenure_proto::internal::{
-    ClusterDescription, DescribeRequest, MembershipChange, MembershipOutcome, StoredMember,
+    ClusterDescription, DescribeRequest, MembershipChange, MembershipOutcome, StoredMember, Vacancy,
 };
 use tenure_state::Member;
 use tonic::{Request, Response, Status};
@@ -73,10 +73,21 @@ impl Joining for DescribeService {
         // Read before the members, so that the list is never older than this index.
         let applied = consensus.progress().applied;
         let machine = view.machine();
+        let mut members: Vec<StoredMember> = machine.members().iter().map(encode_member).collect();
+        if members.is_empty() {
+            // The other founders must learn of the cluster before it can commit its first entry.
+            let founders = settings.founders.clone().into_iter();
+            members.extend(founders.map(|(id, peer_urls)| StoredMember {
+                id,
+                peer_urls,
+                ..Default::default()
+            }));
+        }
+
         Ok(Response::new(ClusterDescription {
             cluster: peers.cluster().0,
             token: settings.token.clone(),
-            members: machine.members().iter().map(encode_member).collect(),
+            members,
             removed: machine.members().removed().collect(),
             applied,
             unix_ms: clock.unix_ms(),
@@ -84,6 +95,7 @@ impl Joining for DescribeService {
             incarnations,
             voters,
             seed: None,
+            vacancy: Vacancy::None.into(),
             timeline: peers.timeline().cloned(),
             process_id: peers.process_id(),
         }))

@@ -127,10 +127,15 @@ impl WhenFull {
         let history = index.record_bytes() - index.internal_history_bytes() - live;
         let percent = self.quota_bytes / 100;
 
-        // Any member's alarm stops all writes, and that member may be down or removed.
+        // Any member's alarm stops all writes, and that member may be down or removed. An alarm under
+        // another ID is a client's, and stays until a client clears it.
         let any_member = 0;
-        let alarm =
-            machine.alarms().list(any_member, AlarmType::Nospace).first().map(|alarm| alarm.member_id);
+        let alarms = machine.alarms().list(any_member, AlarmType::Nospace);
+        let members = machine.members();
+        let alarm = match alarms.first().map(|alarm| alarm.member_id) {
+            Some(id) if members.get(id).is_none() && !members.is_removed(id) => return Step::Full,
+            alarm => alarm,
+        };
 
         // The reserve shrinks with the space that current values leave, so that some history stays.
         let room = self.quota_bytes.saturating_sub(live);

@@ -221,7 +221,7 @@ impl Observer {
     /// Returns the clock of each member that has responded, with its name.
     pub fn clocks(&self, responses: &Responses<Probed>) -> Vec<(String, Reading)> {
         let clocks = self.members.list().into_iter().filter_map(|member| {
-            Some((members::label(member.id, &member.name), responses.get(&member.id)?.as_ref()?.clock?))
+            Some((members::label(member.id, &member.name), responses.get(&member.id)?.as_ref()?.clock))
         });
         clocks.collect()
     }

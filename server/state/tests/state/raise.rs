@@ -4,7 +4,7 @@ use tenure_proto::etcdserverpb::watch_request::RequestUnion;
 use tenure_proto::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest};
 use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{Command, LevelRaise, RevisionRaise};
-use tenure_state::level::REVISION_RAISE;
+use tenure_state::level::{CLOCK_TOKENS, REVISION_RAISE};
 use tenure_state::raise::{Skip, target};
 use tenure_state::solo::Solo;
 use tenure_state::{Applied, Revision, StreamId};
@@ -124,4 +124,35 @@ fn revision_raise_cancels_only_watchers_of_compacted_history() {
         assert_eq!(events(&mut solo, slow), unless_compacted(vec![2, NOW + 1]));
         assert_eq!(events(&mut solo, foreign), unless_compacted(vec![NOW + 1]));
     }
+}
+
+#[test]
+fn skipped_revisions_do_not_count_as_changes() {
+    let mut solo = at_level(CLOCK_TOKENS);
+    for revision in [100, 200, 150] {
+        put(&mut solo);
+        raise(&mut solo, revision, false);
+    }
+    put(&mut solo);
+
+    // The changes have the revisions 2, 101, 201 and 202.
+    let machine = solo.machine();
+    assert_eq!([0, 1, 2, 3, 4].map(|changes| machine.revision_before(changes).0), [202, 201, 200, 100, 1]);
+    assert_eq!(
+        [202, 200, 150, 100, 50, 1].map(|revision| machine.changes_after(Revision(revision))),
+        [0, 2, 2, 3, 3, 4]
+    );
+}
+
+#[test]
+fn many_skips_are_joined_so_that_a_retention_keeps_more() {
+    let mut solo = at_level(CLOCK_TOKENS);
+    for round in 1..=300 {
+        put(&mut solo);
+        raise(&mut solo, round * 1_000, false);
+    }
+
+    let machine = solo.machine();
+    assert_eq!(machine.skipped().len(), 256);
+    assert_eq!([machine.revision_before(10), machine.revision_before(256)], [Revision(290_000), Revision(1)]);
 }

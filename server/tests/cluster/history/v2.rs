@@ -42,7 +42,7 @@ fn latest_thousand_events_survive_a_compaction_and_a_restart() {
 
 #[test]
 fn quiet_tree_keeps_its_events_while_a_full_store_is_compacted() {
-    let mut server = Server::start_with(&[ENABLE, WHEN_FULL, "--quota-backend-bytes=1000000"]);
+    let mut server = Server::start_with(&[ENABLE, "--quota-backend-bytes=1000000"]);
     let index = set(&server, "held");
     put(&server, 0, 0).unwrap();
     send(&server, "DELETE", "/key", "");
@@ -74,7 +74,7 @@ fn internal_compaction_after_a_restart_keeps_the_events_that_fit() {
 
 #[test]
 fn watch_resumes_at_and_after_the_index_of_error_401() {
-    let server = Server::start_with(&[ENABLE, WHEN_FULL, "--quota-backend-bytes=1000000"]);
+    let server = Server::start_with(&[ENABLE, "--quota-backend-bytes=1000000"]);
     let first = set(&server, "first");
     assert!((0..12).all(|_| put(&server, 0, 100_000).is_some()));
 

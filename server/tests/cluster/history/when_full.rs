@@ -3,12 +3,14 @@
 use tenure_harness::Cluster;
 
 use super::*;
+use crate::cluster::support::own_id;
 
 const QUOTA: &str = "--quota-backend-bytes=1000000";
+const DISABLED: &str = "--compact-when-full=false";
 
 #[test]
 fn only_the_oldest_history_is_compacted_after_a_restart() {
-    let mut server = Server::start_with(&[QUOTA, WHEN_FULL]);
+    let mut server = Server::start_with(&[QUOTA]);
     let revisions: Vec<i64> = (0..85).map(|_| put(&server, 0, 10_000).unwrap()).collect();
     assert_eq!(quota_compactions(&server), 0);
 
@@ -27,7 +29,7 @@ fn only_the_oldest_history_is_compacted_after_a_restart() {
 #[test]
 #[ignore = "takes too long for the default run"]
 fn bursts_of_large_writes_through_all_members_succeed() {
-    let cluster = Cluster::start_with(3, &[QUOTA, WHEN_FULL]);
+    let cluster = Cluster::start_with(3, &[QUOTA]);
 
     std::thread::scope(|scope| {
         for member in cluster.members.iter().cycle().take(6) {
@@ -42,28 +44,36 @@ fn bursts_of_large_writes_through_all_members_succeed() {
 }
 
 #[test]
-fn raised_alarms_of_any_member_do_not_refuse_the_first_write() {
-    let mut server = Server::start_with(&[QUOTA]);
+fn raised_alarm_does_not_refuse_the_first_write() {
+    let mut server = Server::start_with(&[QUOTA, DISABLED]);
     let revisions: Vec<i64> = (0..30).map_while(|_| put(&server, 0, 50_000)).collect();
-    assert_eq!(revisions.len(), 19, "without the flag, history fills the store");
-    call(
-        &server,
-        "/v3/maintenance/alarm",
-        &json!({"action": "ACTIVATE", "memberID": "1", "alarm": "NOSPACE"}),
-    );
+    assert_eq!(revisions.len(), 19, "without compaction, history fills the store");
 
     server.stop();
-    server.launch.extra_flags.push(WHEN_FULL.into());
+    server.launch.extra_flags.pop();
     server.restart();
 
     assert!(put(&server, 0, 50_000).is_some());
     assert!(!is_compacted(&server, revisions[5]));
 }
 
+#[test]
+fn alarm_of_a_stopped_member_is_cleared_but_that_of_a_client_stays() {
+    let mut cluster = Cluster::start(3);
+    let stopped = own_id(&cluster.members[2]);
+    cluster.members[2].stop();
+
+    for (id, is_cleared) in [(stopped, true), (json!("1"), false)] {
+        let alarm = json!({"action": "ACTIVATE", "memberID": id, "alarm": "NOSPACE"});
+        call(&cluster.members[0], "/v3/maintenance/alarm", &alarm);
+        assert_eq!(put(&cluster.members[0], 0, 10).is_some(), is_cleared, "{id}");
+    }
+}
+
 #[tokio::test]
 async fn one_follower_with_the_flag_makes_room_for_all() {
     let mut cluster = Cluster::prepared(2, &[QUOTA]);
-    cluster.members[1].launch.extra_flags.push(WHEN_FULL.into());
+    cluster.members[0].launch.extra_flags.push(DISABLED.into());
     cluster.start_all();
     crate::cluster::held_level::move_leader(&cluster, 0).await;
 
@@ -77,7 +87,7 @@ async fn one_follower_with_the_flag_makes_room_for_all() {
 
 #[test]
 fn current_values_raise_the_alarm_after_few_compactions() {
-    let server = Server::start_with(&[QUOTA, WHEN_FULL]);
+    let server = Server::start_with(&[QUOTA]);
     put(&server, 1, 980_000).unwrap();
     for _ in 0..100 {
         put(&server, 0, 500).unwrap();

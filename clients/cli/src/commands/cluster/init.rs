@@ -18,7 +18,7 @@ use crate::output::print_line;
 const EXAMPLES: &str = "\
 Members with --initial-cluster-state=wait never create a cluster by themselves, so lost disks or a
 failed restore cannot give an empty one. Run this command once, on one host, while its member is
-stopped. That member then creates the cluster in its --initial-cluster, with a random cluster ID.
+stopped. That member then creates the cluster in its --initial-cluster once a majority runs.
 
 Do not run it at every start or deployment: after a loss of all data, it would create an empty cluster.
 

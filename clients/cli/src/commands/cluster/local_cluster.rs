@@ -198,6 +198,8 @@ impl Cluster {
             ("--listen-peer-urls", peer.clone()),
             ("--initial-advertise-peer-urls", peer),
             ("--initial-cluster", members.join(",")),
+            // All members run here, so none has former peers elsewhere.
+            ("--initial-peer-wait", "0s".into()),
             ("--log-format", "console".into()),
         ];
 

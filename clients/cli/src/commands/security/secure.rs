@@ -406,7 +406,6 @@ impl Secure {
             // Otherwise the history would grow until the quota is used up.
             "auto-compaction-mode: periodic".to_owned(),
             "auto-compaction-retention: 1h".to_owned(),
-            "compact-when-full: true".to_owned(),
         ];
 
         for section in ["client", "peer"] {

@@ -1,7 +1,6 @@
 //! Hosts whose cluster changes over time. Each query is a step of its own, and so is the decision
 //! that follows, so responses can be out of date. Raft itself is assumed to be correct.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tenure_data::bootstrap::Bootstrap;
@@ -10,7 +9,9 @@ use tenure_data::ids::{ClusterId, MemberId};
 use tenure_data::recovery::{Seed, replaced_clusters, replaces};
 use tenure_data::returning::Returning;
 use tenure_data::urls::Address;
-use tenure_proto::internal::{ClusterDescription, DescribeRequest, LogPosition, StoredMember, Timeline};
+use tenure_proto::internal::{
+    ClusterDescription, DescribeRequest, LogPosition, StoredMember, Timeline, Vacancy,
+};
 use tenure_state::Revision;
 use tenure_state::raise::Skip;
 
@@ -67,6 +68,7 @@ pub struct Host {
     pub has_founded_empty: bool,
     /// A seed has counted this host towards its majority.
     pub was_counted: bool,
+    was_invited: bool,
     process: Process,
     queried: Vec<Address>,
     responses: Vec<Response>,
@@ -175,8 +177,12 @@ impl Site {
         }
     }
 
+    fn may_found(&self) -> bool {
+        !self.waits || !self.has(Rule::ExplicitFounding)
+    }
+
     pub fn start(&mut self, host: usize) {
-        let may_found = !self.waits || !self.has(Rule::ExplicitFounding);
+        let may_found = self.may_found();
         self.hosts[host].process = match &self.hosts[host].directory {
             Directory::Empty => Process::Searching(Search::new(self.empty_candidate(host), may_found)),
             Directory::Seed(seed) => Process::Searching(Search::new(seed.candidate.clone(), true)),
@@ -195,6 +201,7 @@ impl Site {
     pub fn stop(&mut self, host: usize) {
         let host = &mut self.hosts[host];
         host.process = Process::Off;
+        host.was_invited = false;
         host.queried.clear();
         host.responses.clear();
     }
@@ -255,13 +262,20 @@ impl Site {
 
         let is_invited = !inviter.is_empty() && self.has(Rule::Invite);
         let announced = u64::from(self.has(Rule::AnnounceFounding));
-        let Host { process, directory, .. } = &mut self.hosts[to];
+        let may_found = self.may_found();
+        let Host { process, directory, was_invited, .. } = &mut self.hosts[to];
         match (process, directory) {
             (Process::Searching(search), _) => {
                 if is_invited {
                     search.accept(Address::parse(inviter));
+                    *was_invited = true;
                 }
-                Some(search.candidate.description())
+
+                let mut description = search.candidate.description();
+                if search.is_empty() && !*was_invited {
+                    description.set_vacancy(if may_found { Vacancy::Founder } else { Vacancy::Joiner });
+                }
+                Some(description)
             }
             (Process::Founding, _) => Some(ClusterDescription { cluster: announced, ..Default::default() }),
             (Process::Running, Directory::Member { cluster, id, .. }) => Some(ClusterDescription {
@@ -327,22 +341,16 @@ impl Site {
         self.enter(host, id);
     }
 
-    /// Enters the empty cluster of the hosts that have the same list.
+    /// Founds an empty cluster of the hosts in this one's list.
     fn found_empty(&mut self, host: usize) {
-        let list: BTreeSet<usize> = self.hosts[host].list.iter().copied().collect();
-        let id = crate::world::hash(&list);
-        if self.clusters.iter().all(|cluster| cluster.id != id) {
-            self.clusters.push(Cluster { id, members: Vec::new(), timeline: None });
-            list.into_iter().for_each(|member| self.add_member(self.clusters.len() - 1, member));
+        let id = self.draw(usize::MAX) as u64;
+        self.clusters.push(Cluster { id, members: Vec::new(), timeline: None });
+        for member in self.hosts[host].list.clone() {
+            self.add_member(self.clusters.len() - 1, member);
         }
 
         self.hosts[host].has_founded_empty = true;
         self.enter(host, id);
-    }
-
-    /// Takes a cluster's id away, so that the hosts can found one with the same id after its loss.
-    pub fn forget(&mut self, cluster: usize) {
-        self.clusters[cluster].id = 0;
     }
 
     pub fn add_member(&mut self, cluster: usize, host: usize) {

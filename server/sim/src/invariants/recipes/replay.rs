@@ -36,7 +36,7 @@ impl Replay {
         mut check: impl FnMut(&Change<'_>) -> Result<(), String>,
     ) -> Result<(), String> {
         // An empty store is at revision 1, so the first commit has revision 2.
-        for revision in self.revision.max(1) + 1..=history.last() {
+        for revision in history.between(self.revision.max(1), history.last()) {
             let commit = history.at(revision).ok_or_else(|| format!("revision {revision} was never seen"))?;
             let ms = commit.applied_at.ms;
             let mut change =

@@ -13,7 +13,6 @@ use sha2::{Digest, Sha256};
 use tenure_client::LeaseTtl;
 use tenure_client::proto::authpb::{Role, User};
 use tenure_client::proto::mvccpb::KeyValue;
-use tenure_data::ids::MemberId;
 
 use super::accounts::Accounts;
 use super::bolt::{self, Bolt, Error};
@@ -39,8 +38,6 @@ pub struct EtcdFile {
     /// The file ends with a checksum, as a snapshot does. A copied database has none.
     pub has_checksum: bool,
     pub accounts: Accounts,
-    /// The current and the removed members.
-    pub members: Vec<MemberId>,
 }
 
 /// The position of a key's newest record in the file.
@@ -111,8 +108,7 @@ impl EtcdFile {
         let (keys, revision) = read_keys(&bolt)?;
         let leases = read_leases(&bolt, &keys)?;
         let accounts = read_accounts(&bolt)?;
-        let members = read_members(&bolt);
-        Ok(EtcdFile { bolt, keys, leases, revision, has_checksum, accounts, members })
+        Ok(EtcdFile { bolt, keys, leases, revision, has_checksum, accounts })
     }
 
     pub fn count(&self, start: &[u8], end: &[u8]) -> u64 {
@@ -258,19 +254,6 @@ fn read_accounts(bolt: &Bolt) -> Result<Accounts, Error> {
         Ok(())
     })?;
     Ok(accounts)
-}
-
-/// Returns the IDs of the current and the removed members. They serve only for a warning, so damage
-/// is ignored.
-fn read_members(bolt: &Bolt) -> Vec<MemberId> {
-    let mut members = Vec::new();
-    for bucket in ["members", "members_removed"] {
-        let _ = bolt.for_each(bucket, |record| {
-            members.extend(u64::from_str_radix(&String::from_utf8_lossy(record.key), 16).map(MemberId));
-            Ok(())
-        });
-    }
-    members
 }
 
 fn decode_pair(record: &[u8]) -> Result<KeyValue, Error> {

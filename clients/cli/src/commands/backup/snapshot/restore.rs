@@ -9,6 +9,7 @@ use std::time::Instant;
 use clap::{ArgAction, Args};
 use tenure_data::backup::VerifiedBackup;
 use tenure_data::bootstrap::{Bootstrap, DEFAULT_PEER_URL, Names};
+use tenure_data::data_dir::DEFAULT_TOKEN;
 use tenure_data::data_dir::FOREIGN_ENTRIES;
 use tenure_data::ids::ClusterId;
 use tenure_data::restore::{self, Plan, Restored};
@@ -47,10 +48,9 @@ pub struct Restore {
     /// The new cluster's members, as name=url,name=url [default: those in the server's flags]
     #[arg(long, value_name = "NAME=URL,...")]
     initial_cluster: Option<String>,
-    /// The new cluster's token, unless the server's flags have one [default: derived from the
-    /// file's hash]
-    #[arg(long, value_name = "TOKEN")]
-    initial_cluster_token: Option<String>,
+    /// The new cluster's token, unless the server's flags have one
+    #[arg(long, value_name = "TOKEN", default_value = DEFAULT_TOKEN)]
+    initial_cluster_token: String,
     /// This member's peer URLs, as listed in --initial-cluster
     #[arg(long, value_name = "URL,...", default_value = DEFAULT_PEER_URL)]
     initial_advertise_peer_urls: String,
@@ -85,15 +85,14 @@ impl Restore {
 
         let started = Instant::now();
         let file = BackupFile::new(&self.file)?;
-        // Validate the flags with a placeholder token before the slow verification of the file.
-        self.bootstrap("not known yet")?;
+        // Validate the flags before the slow verification of the file.
+        let bootstrap = self.bootstrap()?;
         let backup = file.verify()?;
 
-        let token = self.initial_cluster_token.clone().unwrap_or_else(|| default_token(&backup));
         // As in the server, an empty flag counts as unset.
         let non_empty = |dir: &Option<PathBuf>| dir.clone().filter(|dir| !dir.as_os_str().is_empty());
         let plan = Plan {
-            bootstrap: self.bootstrap(&token)?,
+            bootstrap,
             has_members: self.initial_cluster.is_some(),
             data_dir: non_empty(&self.data_dir).unwrap_or_else(|| format!("{}.etcd", self.name).into()),
             wal_dir: non_empty(&self.wal_dir),
@@ -120,8 +119,9 @@ impl Restore {
         print_summary(&plan, &backup, &restored, started)
     }
 
-    /// Builds the initial cluster configuration from the flags and the cluster `token`.
-    fn bootstrap(&self, token: &str) -> Result<Bootstrap, Failure> {
+    /// Builds the initial cluster configuration from the flags.
+    fn bootstrap(&self) -> Result<Bootstrap, Failure> {
+        let token = &self.initial_cluster_token;
         let peer_urls = urls::parse_peer_urls(&self.initial_advertise_peer_urls)
             .map_err(|reason| Failure::failed(format!("--initial-advertise-peer-urls: {reason}")))?;
         let bootstrap = match &self.initial_cluster {
@@ -154,13 +154,6 @@ pub fn write_seed(
         }
     }
     Ok(restored)
-}
-
-/// Returns a cluster token derived from the file's hash. It is unique to this backup, and all
-/// members compute the same one without coordination.
-fn default_token(backup: &VerifiedBackup) -> String {
-    let hex: String = backup.summary.sha256.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
-    format!("restored-{hex}")
 }
 
 /// Returns the user and group that should own the restored `dir`, if this process runs as root: the
