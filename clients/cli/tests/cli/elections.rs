@@ -237,7 +237,7 @@ fn checked_command_that_outlasts_its_transfer_is_a_problem_once_its_check_fails(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn full_store_refuses_a_transfer_whose_quorum_needs_the_leader() {
-    let member = Single::start(&[]);
+    let member = Single::start(&["--compact-when-full=false"]);
     member.ok("policy election db --quorum 2");
     let _primary = stand(&member, "primary", &["--rank-command", "echo 2"]);
     let _standby = stand(&member, "standby", &["--rank-command", "echo 1"]);

@@ -84,7 +84,9 @@ fn unreachable_server_fails_fast_with_a_hint() {
 #[tokio::test(flavor = "multi_thread")]
 async fn rejected_commands_have_distinct_exit_codes() {
     let home = tempfile::tempdir().unwrap();
-    let cluster = Cluster::start_ready(&home.path().join("data"), 1, free_ports(1));
+    let mut cluster =
+        Cluster::start_with(&home.path().join("data"), 1, free_ports(1), &["--compact-when-full=false"]);
+    cluster.wait_for("data is in");
     let endpoint = cluster.endpoint(0);
     let code = |args: &[&str]| run_err(&[args, &["--endpoints", &endpoint, "--", "true"]].concat()).0;
 

@@ -243,12 +243,12 @@ async fn durations_round_up_and_holder_identifies_its_process() {
 
 #[tokio::test]
 async fn observer_resynchronizes_after_cluster_loses_history() {
-    let (mut cluster, client, _) = start().await;
-    let mut observer = client.election("e").observe();
+    let mut cluster = Cluster::revertible();
+    let mut observer = cluster.client().election("e").observe();
 
     // The second history is shorter than the first. The third reuses an epoch with a greater token.
     for (id, terms, writes) in [("first", 2, 0), ("second", 1, 0), ("third", 1, 10)] {
-        cluster.wipe(0);
+        cluster.revert();
         let client = cluster.client();
         for _ in 0..writes {
             client.kv().put("k", "v").await.unwrap();

@@ -386,12 +386,12 @@ async fn lock_upgrade_succeeds_only_for_the_sole_holder() {
 
 #[tokio::test]
 async fn drained_instance_is_drained_again_after_its_record_was_lost() {
-    let mut cluster = Cluster::single();
+    let mut cluster = Cluster::revertible();
     let client = cluster.client();
     let registered = client.registry().instance("web", "w1").ttl(TTL).register().await.unwrap();
     registered.drain(TIMEOUT).await.unwrap();
 
-    cluster.wipe(0);
+    cluster.revert();
     wait_until("the instance is registered and drained", || async {
         let response = client.admin().lookup(Default::default()).await.unwrap_or_default();
         response.instances.first().is_some_and(|instance| instance.drain.is_some())
@@ -401,7 +401,7 @@ async fn drained_instance_is_drained_again_after_its_record_was_lost() {
 
 #[tokio::test]
 async fn candidate_keeps_running_while_quota_is_exceeded() {
-    let cluster = Cluster::single();
+    let cluster = Cluster::with_flags(1, &["--compact-when-full=false"]);
     let client = cluster.client();
     let alarm = async |action: AlarmAction| {
         let request = AlarmRequest { action: action.into(), member_id: 1, alarm: AlarmType::Nospace.into() };

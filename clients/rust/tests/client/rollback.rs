@@ -16,12 +16,12 @@ async fn advance(client: &Client, count: usize) -> i64 {
 
 #[tokio::test]
 async fn watches_fail_if_the_revision_went_back_and_new_ones_work() {
-    let mut cluster = Cluster::single();
+    let mut cluster = Cluster::revertible();
     let client = cluster.client();
     let revision = advance(&client, 5).await;
     let running = client.watch("k").await.unwrap();
 
-    cluster.wipe(0);
+    cluster.revert();
     let late = client.watch("k").from(revision + 1).await.unwrap();
     for mut watch in [running, late] {
         assert_eq!(with_timeout(watch.next()).await.unwrap_err(), Error::Compacted { at: 0 });
@@ -46,13 +46,13 @@ async fn watch_waits_for_a_future_revision() {
 
 #[tokio::test]
 async fn resolver_follows_a_cluster_that_has_passed_its_revision_again() {
-    let mut cluster = Cluster::single();
+    let mut cluster = Cluster::revertible();
     let proxy = Proxy::start(cluster.endpoint()).await;
     advance(&cluster.client(), 10).await;
     let resolver = Client::connect(&proxy.endpoint).unwrap().registry().resolve("web").await.unwrap();
 
     proxy.set(Mode::Cut);
-    cluster.wipe(0);
+    cluster.revert();
     let direct = cluster.client();
     let _registered = direct.registry().instance("web", "new").register().await.unwrap();
     advance(&direct, 20).await;
@@ -63,12 +63,12 @@ async fn resolver_follows_a_cluster_that_has_passed_its_revision_again() {
 
 #[tokio::test]
 async fn observer_reports_another_leader_or_value_under_the_same_epoch_and_token() {
-    let mut cluster = Cluster::single();
+    let mut cluster = Cluster::revertible();
     let proxy = Proxy::start(cluster.endpoint()).await;
     let mut observer = Client::connect(&proxy.endpoint).unwrap().election("e").observe();
 
     for (id, value, expected) in [("a", "1", "a leads"), ("b", "1", "b leads"), ("b", "2", "2")] {
-        cluster.wipe(0);
+        cluster.revert();
         let candidate = cluster.client().election("e").candidate(id).value(value);
         // The observer must not see the end of the term.
         let event = candidate.run(async |_| {
@@ -89,12 +89,12 @@ async fn observer_reports_another_leader_or_value_under_the_same_epoch_and_token
 
 #[tokio::test]
 async fn reconnect_invalidates_a_watch_whose_revision_was_passed_again() {
-    let mut cluster = Cluster::single();
+    let mut cluster = Cluster::revertible();
     let client = cluster.client();
     client.kv().put("k", "lost").await.unwrap();
     let watch = client.watch("k").await.unwrap();
 
-    cluster.wipe(0);
+    cluster.revert();
     advance(&cluster.client(), 5).await;
     with_timeout(watch.invalidated()).await.unwrap();
 }
