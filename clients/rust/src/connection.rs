@@ -6,7 +6,7 @@
 //! failures  backoff                when a call is retried, and the error if it is not
 //! address  dialer  availability    members' names and addresses; how many members respond
 //! login  pin                       the user's token and the cluster's ID for each call
-//! split                            the warning about endpoints of two clusters
+//! split                            endpoints that lead to two clusters
 //! multiplexer                      one stream for frequent acquisitions and releases
 //! feed                             streams that reconnect
 //! lifecycle  tls                   connection states and closing; certificate files

@@ -42,6 +42,7 @@
 //!   or a dropped future. A release that fails is retried for as long as the session lives.
 //! - No session, watch or login is carried over to a cluster with another ID, such as a recovered
 //!   one. Calls in flight then fail with the reason [`CLUSTER_CHANGED`], and later ones work.
+//! - While the endpoints lead to two clusters, requests for grants fail with [`TWO_CLUSTERS`].
 //! - The crate starts no threads. Sessions, registrations and similar objects have tasks that end
 //!   when they are dropped, or with [`Client::close`]. Code that blocks the runtime stops renewals.
 //!
@@ -91,7 +92,7 @@ pub use connection::availability::Availability;
 pub use connection::client::{Client, MemberStatus};
 pub use connection::clock::whole_seconds;
 pub use connection::dialer::connect_to_address;
-pub use connection::error::{CLUSTER_CHANGED, Error};
+pub use connection::error::{CLUSTER_CHANGED, Error, TWO_CLUSTERS};
 pub use connection::lifecycle::{ConnectionEvent, ConnectionState};
 pub use connection::options::Options;
 #[doc(hidden)]

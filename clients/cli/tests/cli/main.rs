@@ -28,6 +28,7 @@ mod migrate;
 mod older_patroni;
 mod once;
 mod operating;
+mod other_clusters;
 mod own_ca;
 mod passwords;
 mod recovery;

@@ -77,6 +77,13 @@ impl Dialer {
         self.addresses.known().len().max(1)
     }
 
+    /// Like [`Dialer::address_count`], but of a name with both IP versions, only one version counts.
+    pub fn server_count(&self) -> usize {
+        let addresses = self.addresses.known();
+        let ipv6 = addresses.iter().filter(|address| address.is_ipv6()).count();
+        ipv6.max(addresses.len() - ipv6).max(1)
+    }
+
     /// Makes new connections go to the next address.
     pub fn advance(&self) {
         let mut addresses = self.addresses.known();

@@ -14,6 +14,10 @@ use super::hint::Hint;
 /// usually after a recovery. The call is not sent again, because it may depend on lost state.
 pub const CLUSTER_CHANGED: &str = "CLUSTER_CHANGED";
 
+/// The [`Error::reason`] of a request for a grant while the endpoints lead to two clusters that both
+/// serve. Nothing was granted. Requests succeed again once the other cluster has stopped.
+pub const TWO_CLUSTERS: &str = "TWO_CLUSTERS";
+
 /// The start of [`Error::Unavailable`] if TLS has failed at every endpoint and has never worked.
 /// Released programs expect that variant, which has no other field that could mark the case.
 const TLS_FAILED: &str = "TLS handshake failed";
@@ -90,10 +94,10 @@ impl Error {
         matches!(self, Error::Refused { code: Code::ResourceExhausted, .. })
     }
 
-    /// Returns whether the cluster could not serve the call for now: it is unavailable, full, or was
-    /// just recovered.
+    /// Returns whether the cluster could not serve the call for now: it is unavailable, full, was just
+    /// recovered, or has a second cluster beside it.
     pub fn is_temporary(&self) -> bool {
-        self.is_transient() || self.is_exhausted() || self.reason() == CLUSTER_CHANGED
+        self.is_transient() || self.is_exhausted() || matches!(self.reason(), CLUSTER_CHANGED | TWO_CLUSTERS)
     }
 
     /// Returns whether a login was refused or a permission is missing, which an operator can change.
@@ -118,6 +122,10 @@ impl Error {
 
     pub(crate) fn cluster_changed(text: String) -> Error {
         Error::Refused { code: Code::FailedPrecondition, reason: CLUSTER_CHANGED.to_owned(), text }
+    }
+
+    pub(crate) fn two_clusters(text: String) -> Error {
+        Error::Refused { code: Code::FailedPrecondition, reason: TWO_CLUSTERS.to_owned(), text }
     }
 
     pub(crate) fn refused(text: impl Into<String>) -> Error {

@@ -26,7 +26,7 @@ const TOKEN: &str = "token";
 /// Metadata of a client that has a password but no token, because authentication was disabled at its
 /// login. Once it is enabled, the server asks for a login instead of using the client's certificate.
 const HAS_PASSWORD: &str = "tenure-has-password";
-const CLUSTER_ID: &str = "tenure-cluster-id";
+pub(super) const CLUSTER_ID: &str = "tenure-cluster-id";
 /// The calls that keep or end grants, and those that precede them.
 const URGENT_METHODS: [&str; 14] = [
     "/tenure.v1.Members/Probe",
@@ -46,7 +46,8 @@ const URGENT_METHODS: [&str; 14] = [
 ];
 /// Small calls that follow the opening of a session. One at a time shares the connection of urgent
 /// calls, so that a client's first grant does not wait for a second handshake.
-const ACQUIRING_METHODS: [&str; 2] = ["/tenure.v1.Locks/Acquire", "/tenure.v1.Elections/Stand"];
+const ACQUIRING_METHODS: [&str; 3] =
+    ["/etcdserverpb.Cluster/MemberList", "/tenure.v1.Locks/Acquire", "/tenure.v1.Elections/Stand"];
 
 /// The user of a client, and the token of its last login. Shared by all connections.
 #[derive(Default)]

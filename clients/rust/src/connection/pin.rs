@@ -22,6 +22,7 @@ use tonic::codegen::http::HeaderValue;
 
 use super::error::{Error, Mismatch, OtherCluster};
 use super::login::Login;
+use super::split::report;
 
 /// Size of gRPC's prefix of a message: a flag for compression, and the length.
 const PREFIX_BYTES: usize = 5;
@@ -39,8 +40,6 @@ pub(crate) struct ClusterPin {
     login: Arc<Login>,
     /// The Raft term of the latest response.
     term: AtomicU64,
-    /// The cluster ID with which the other endpoints were last compared.
-    compared: AtomicU64,
 }
 
 #[derive(Default)]
@@ -57,12 +56,7 @@ struct State {
 
 impl ClusterPin {
     pub fn new(login: Arc<Login>) -> ClusterPin {
-        ClusterPin {
-            state: watch::Sender::default(),
-            login,
-            term: AtomicU64::new(0),
-            compared: AtomicU64::new(0),
-        }
+        ClusterPin { state: watch::Sender::default(), login, term: AtomicU64::new(0) }
     }
 
     pub fn term(&self) -> u64 {
@@ -81,12 +75,6 @@ impl ClusterPin {
     /// Returns the cluster ID of `generation` as metadata, or `None` before the first response.
     pub fn metadata(&self, generation: Generation) -> Option<HeaderValue> {
         self.state.borrow().ids.get(generation).map(|(_, metadata)| metadata.clone())
-    }
-
-    /// Returns true for the first caller after the cluster ID of `generation` is known.
-    pub fn begin_split_check(&self, generation: Generation) -> bool {
-        let id = self.id(generation);
-        id != 0 && self.compared.swap(id, Ordering::Relaxed) != id
     }
 
     /// Fails with the reason [`CLUSTER_CHANGED`](crate::CLUSTER_CHANGED) if `generation` is over.
@@ -138,14 +126,23 @@ impl ClusterPin {
             && state.objection(other.id, other.revision).is_none()
     }
 
-    /// Records that `other` has responded while the pinned cluster served. Returns whether that is new.
-    pub fn record_rival(&self, other: OtherCluster) -> bool {
-        let mut is_new = false;
+    /// Records that `other` has responded while the pinned cluster served.
+    pub fn record_rival(&self, other: OtherCluster) {
         self.state.send_if_modified(|state| {
-            is_new = state.rivals.insert(other.id, other.is_successor).is_none();
+            state.rivals.insert(other.id, other.is_successor);
             false
         });
-        is_new
+    }
+
+    /// Returns the mismatch for a call of `generation` at cluster `id`. `reason` is a relative clause.
+    pub fn reject(&self, generation: Generation, id: u64, reason: &str) -> Mismatch {
+        let pinned = self.id(generation);
+        let mut mismatch = Mismatch::Moved;
+        self.state.send_if_modified(|state| {
+            mismatch = state.reject(id, pinned, reason);
+            false
+        });
+        mismatch
     }
 
     /// Returns the cluster ID of `generation`, or 0 before the first response.
@@ -208,11 +205,11 @@ impl State {
 
     fn reject(&mut self, id: u64, pinned: u64, reason: &str) -> Mismatch {
         let text = format!(
-            "expected cluster {pinned:x}, but found cluster {id:x}, {reason}; check the endpoints, or \
-             restart the application if the change is intended"
+            "expected cluster {pinned:x}, but found cluster {id:x}, {reason}; restart the application if \
+             the change is intended, or else check the endpoints or restore the data"
         );
         if std::mem::replace(&mut self.rejected, id) != id {
-            tracing::warn!("{text}");
+            report(format!("skipping an endpoint: {text}"));
         }
         Mismatch::Rejected(text)
     }

@@ -24,6 +24,7 @@ use super::error::Error;
 use super::login::{Channel, Login};
 use super::options::Options;
 use super::pin::{ClusterPin, Generation};
+use super::split::Split;
 
 /// Pause between two attempts to use certificates that a member has refused.
 const RENEWAL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -54,8 +55,7 @@ pub(crate) struct Pool {
     served: AtomicBool,
     login: Arc<Login>,
     pub pin: Arc<ClusterPin>,
-    /// When probes last found the pinned cluster serving. Held while they run.
-    pub served_at: tokio::sync::Mutex<Option<Moment>>,
+    pub split: Split,
     /// The runtime in which the client was created, which drives its connections.
     runtime: tokio::runtime::Handle,
     options: Options,
@@ -164,7 +164,8 @@ struct Silence {
 
 /// An address to which the client could move.
 pub(crate) struct Alternative {
-    index: usize,
+    /// The index of its endpoint.
+    pub index: usize,
     pub address: SocketAddr,
     /// A connection of its own, for probes.
     pub channel: Channel,
@@ -219,7 +220,7 @@ impl Pool {
             served: AtomicBool::new(false),
             login: login.clone(),
             pin: Arc::new(ClusterPin::new(login.clone())),
-            served_at: tokio::sync::Mutex::default(),
+            split: Split::default(),
             runtime: tokio::runtime::Handle::current(),
             options: options.clone(),
             secure: Mutex::new(secure),
@@ -257,6 +258,11 @@ impl Pool {
     pub fn round_len(&self) -> usize {
         let addresses_max = self.members.iter().map(|member| member.dialer.address_count()).max();
         self.members.len() * addresses_max.unwrap_or(1)
+    }
+
+    /// Returns the number of addresses that probably are different servers.
+    pub fn server_count(&self) -> usize {
+        self.members.iter().map(|member| member.dialer.server_count()).sum()
     }
 
     pub fn members(&self) -> &[Member] {
@@ -383,22 +389,28 @@ impl Pool {
 
     /// Returns all addresses except that of `route`.
     pub async fn alternatives(&self, route: Route) -> Vec<Alternative> {
-        let own = self.member(route).dialer.current();
-        let addresses = join_all(self.members.iter().map(|member| member.dialer.known_addresses())).await;
+        self.addresses_except(self.member(route).dialer.current()).await
+    }
 
+    pub async fn addresses_except(&self, own: Option<SocketAddr>) -> Vec<Alternative> {
+        let endpoints = (0..self.members.len()).map(|index| self.addresses_of(index, own));
+        join_all(endpoints).await.into_iter().flatten().collect()
+    }
+
+    /// Returns the addresses of the endpoint at `index`, except `own`.
+    pub async fn addresses_of(&self, index: usize, own: Option<SocketAddr>) -> Vec<Alternative> {
+        let mut addresses = self.members[index].dialer.known_addresses().await;
+        // The same name in another IP version probably leads to the same members.
+        if let Some(own) = own.filter(|own| addresses.contains(own)) {
+            addresses.retain(|address| *address != own && address.is_ipv6() == own.is_ipv6());
+        }
+
+        let endpoint = self.members[index].link.lock().endpoint.clone();
         let mut alternatives = Vec::new();
-        for (index, mut addresses) in addresses.into_iter().enumerate() {
-            // The same name in another IP version probably leads to the same members.
-            if let Some(own) = own.filter(|own| addresses.contains(own)) {
-                addresses.retain(|address| *address != own && address.is_ipv6() == own.is_ipv6());
-            }
-
-            let endpoint = self.members[index].link.lock().endpoint.clone();
-            for address in addresses {
-                let (channel, _) = self.connect(&Dialer::for_address(address, &self.options), &endpoint);
-                let has_failed_recently = self.failed.lock().get(&address) > Some(&Moment::now());
-                alternatives.push(Alternative { index, address, channel, has_failed_recently });
-            }
+        for address in addresses {
+            let (channel, _) = self.connect(&Dialer::for_address(address, &self.options), &endpoint);
+            let has_failed_recently = self.failed.lock().get(&address) > Some(&Moment::now());
+            alternatives.push(Alternative { index, address, channel, has_failed_recently });
         }
         alternatives
     }

@@ -17,7 +17,7 @@ use super::clock::Moment;
 use super::login::Channel;
 use super::pool::{Alternative, FAILURE_MEMORY, Pool, Route};
 
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const PROBES_PER_COST: usize = 3;
 /// Time until the next survey if the client's member is not ready, as just after an election.
 const UNREADY_INTERVAL: Duration = Duration::from_secs(1);

@@ -442,6 +442,10 @@ impl Candidate {
                 never = follow_rank => match never {},
             };
 
+            if elected.is_some() {
+                self.client.rule_out_split().await?;
+            }
+
             // `accept` fails if the term has ended before the response arrived.
             if let Some(elected) = elected
                 && let Ok(held) = acquisition.accept(elected.token, elected.guard)
@@ -467,6 +471,8 @@ impl Candidate {
         request: CampaignRequest,
         wait: Wait,
     ) -> Result<Option<Elected>, Error> {
+        self.client.rule_out_split().await?;
+
         let deadline = wait.deadline;
         // Reports before this revision cannot contain a change of this candidacy.
         let mut min_revision = 0;

@@ -257,6 +257,8 @@ impl Lock {
         acquisition: &mut Acquisition,
         wait: Wait,
     ) -> Result<Option<LockGrant>, Error> {
+        self.client.rule_out_split().await?;
+
         let deadline = wait.deadline;
         let request = self.acquire_request(acquisition, deadline);
         let attempts = AtomicU32::new(0);
@@ -290,6 +292,7 @@ impl Lock {
             match response {
                 Ok(mut response) => match response.outcome() {
                     Outcome::Granted => {
+                        self.client.rule_out_split().await?;
                         acquisition.is_owner_reusable = attempts.into_inner() == 1;
                         return Ok(response.grants.pop());
                     }
