@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import json
+import os
 import socket
 import subprocess
 import sys
@@ -114,10 +115,15 @@ class Members:
             # Two words, because python-etcd3's tests find a member by `--name NAME`.
             command += ["--" + setting.replace("_", "-"), str(value)]
 
+        env = dict(os.environ if self.env is None else self.env)
+        if len(self.names) == 1:
+            # Earlier releases would refuse the flag.
+            env["TENURE_INITIAL_PEER_WAIT"] = "0s"
+
         self.home.mkdir(exist_ok=True)
         with (self.home / f"{name}.log").open("a") as log:
             self.processes[number] = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=self.env
+                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=env
             )
 
     def wait(self) -> None:

@@ -10,31 +10,44 @@ import (
 	etcd "example.org/tenure.git/clients/go/internal/wire/etcd"
 )
 
-// wipe restarts the server without its data. Existing clients cannot reach it during prepare.
-func (s *server) wipe(prepare func()) {
+const fixedSkip = "--revision-skip=1000"
+
+// startRevertible starts a server, and keeps a copy of its first data. Its tokens repeat after a revert.
+func startRevertible(t *testing.T) *server {
+	s := start(t, fixedSkip)
+	s.kill()
+	must(t, os.CopyFS(s.data()+".first", os.DirFS(s.data())))
+	s.run("http", fixedSkip)
+	valueOf(t, connect(t, s.endpoint), "ready")
+	return s
+}
+
+// revert restarts the server with its first data. Existing clients cannot reach it during prepare.
+func (s *server) revert(prepare func()) {
 	s.kill()
 	must(s.t, os.RemoveAll(s.data()))
+	must(s.t, os.Rename(s.data()+".first", s.data()))
 
 	endpoint := s.endpoint
 	s.endpoint = s.freeAddress()
-	s.run("http")
+	s.run("http", fixedSkip)
 	_, err := connect(s.t, s.endpoint).KV().Get(s.t.Context(), "ready")
 	must(s.t, err)
 	prepare()
 	s.kill()
 
 	s.endpoint = endpoint
-	s.run("http")
+	s.run("http", fixedSkip)
 }
 
 func TestWatchesFailIfTheRevisionWentBack(t *testing.T) {
-	ctx, server := t.Context(), start(t)
+	ctx, server := t.Context(), startRevertible(t)
 	db := connect(t, server.endpoint)
 	put(t, db, "k", "1")
 	revision := put(t, db, "k", "2")
 	_, running := collect(db.KV().Watch(ctx, "k", 0))
 
-	server.wipe(func() {})
+	server.revert(func() {})
 
 	is(t, next(t, running), tenure.ErrCompacted)
 	_, late := collect(db.KV().Watch(ctx, "k", revision))
@@ -59,7 +72,7 @@ func TestWatchContinuesOnALaggingMember(t *testing.T) {
 }
 
 func TestObserversNoticeAnotherHistoryOfTheSameLength(t *testing.T) {
-	ctx, server := t.Context(), start(t)
+	ctx, server := t.Context(), startRevertible(t)
 	fill := func(id string) {
 		server.post("/v3/lease/grant", `{"ID":1,"TTL":600}`)
 		server.post("/v1/elections/stand", `{"name":"e","session_id":1,"candidate_id":%q}`, id)
@@ -72,7 +85,7 @@ func TestObserversNoticeAnotherHistoryOfTheSameLength(t *testing.T) {
 	events, _ := collect(db.Election("e").Observe(ctx))
 	equal(t, next(t, events).Leader.ID, "old")
 
-	server.wipe(func() { fill("new") })
+	server.revert(func() { fill("new") })
 
 	t.Run("election", func(t *testing.T) { equal(t, next(t, events).Leader.ID, "new") })
 	eventually(t, "only the new instance is known", func() bool {

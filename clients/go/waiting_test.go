@@ -61,7 +61,7 @@ func TestWaitLimitEndsAnOutageBeforeTheClientsTimeout(t *testing.T) {
 }
 
 func TestHoldersAndWaitersWithALimitOutlastAFullQuota(t *testing.T) {
-	ctx, server := t.Context(), start(t, "--quota-backend-bytes=200000")
+	ctx, server := t.Context(), start(t, "--quota-backend-bytes=200000", "--compact-when-full=false")
 	var refusals atomic.Int32
 	count := intercept("", func(call exchange) error {
 		err := call.pass()

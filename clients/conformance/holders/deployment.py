@@ -42,7 +42,11 @@ class Deployment(Cluster):
         self.prefix = f"{name}/"
         self.environments = environments
         self.jwt = jwt
-        self.env = {**environment(), "TENURE_RUNTIME_THREADS": "3" if "threads" in environments else "1"}
+        env = {**environment(), "TENURE_RUNTIME_THREADS": "3" if "threads" in environments else "1"}
+        if "quota" in environments:
+            # The ballast is history, which must stay. Earlier releases would refuse the flag.
+            env["TENURE_COMPACT_WHEN_FULL"] = "false"
+        self.env = env
         self.password = secrets.token_hex(8)
         self.has_users = False
         self.root_token = ""

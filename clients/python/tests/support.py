@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import os
+import shutil
 import subprocess
 import sys
 import textwrap
@@ -92,6 +93,21 @@ class Member:
 
     def kill(self):
         self.members.close()
+
+    def start_empty(self):
+        """Start with a copy of the first data, and so with the same ID. A fixed skip makes tokens repeat."""
+        first = self.data.with_name("first")
+        if not first.exists():
+            self.start("--revision-skip=1000")
+            self.members.wait()
+            self.kill()
+            shutil.copytree(self.data, first)
+
+        self.kill()
+        shutil.rmtree(self.data)
+        shutil.copytree(first, self.data)
+        self.start("--revision-skip=1000")
+        self.members.wait()
 
 
 class Proxy:

@@ -99,7 +99,7 @@ def test_list_reads_one_revision_and_returns_it(proxy, other, name):
 
 
 def test_after_lost_history_an_observer_continues_and_a_watch_fails(member):
-    member.start()
+    member.start_empty()
     with Client(member.endpoint) as db, Client(member.endpoint) as other:
         for _ in range(10):
             db.election("e").lead().stand().resign()
@@ -107,9 +107,7 @@ def test_after_lost_history_an_observer_continues_and_a_watch_fails(member):
         changes = db.kv.watch("k")
         assert take(events).epoch == 10
 
-        member.kill()
-        shutil.rmtree(member.data)
-        member.start()
+        member.start_empty()
         with other.election("e").lead(id="new"):
             assert eventually(lambda: take(events).leader).id == "new"
         with pytest.raises(Compacted):

@@ -1,7 +1,6 @@
 """A cluster that loses its history but keeps its ID."""
 
 import contextlib
-import shutil
 
 import pytest
 from support import PATIENCE, Proxy, background, post
@@ -9,25 +8,18 @@ from support import PATIENCE, Proxy, background, post
 from tenure import Client, Compacted
 
 
-def start_empty(member):
-    member.kill()
-    shutil.rmtree(member.data, ignore_errors=True)
-    member.start()
-    member.members.wait()
-
-
 def take(feed):
     return background(next, feed).result(PATIENCE)
 
 
 def test_watches_fail_if_the_revision_went_back_and_new_ones_work(member):
-    start_empty(member)
+    member.start_empty()
     with Client(member.endpoint) as db:
         db.kv.put("k", "1")
         revision = db.kv.put("k", "2")
         running = db.kv.watch("k")
 
-        start_empty(member)
+        member.start_empty()
         for watch in (running, db.kv.watch("k", revision=revision)):
             with pytest.raises(Compacted, match="lost history"):
                 take(watch)
@@ -39,7 +31,7 @@ def test_watches_fail_if_the_revision_went_back_and_new_ones_work(member):
 
 def test_observer_reports_another_leader_under_the_same_epoch_and_token(member):
     def start_with_leader(candidate):
-        start_empty(member)
+        member.start_empty()
         post("/v3/lease/grant", member.endpoint, ID=1, TTL=600)
         post("/v1/elections/stand", member.endpoint, name="e", session_id=1, candidate_id=candidate)
 

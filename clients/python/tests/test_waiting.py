@@ -56,7 +56,7 @@ def test_a_wait_limit_ends_an_outage_before_the_timeout(
 def test_holders_and_waiters_with_a_limit_outlast_a_full_quota(
     member: Member, caplog: pytest.LogCaptureFixture
 ) -> None:
-    member.start("--quota-backend-bytes=200000")
+    member.start("--quota-backend-bytes=200000", "--compact-when-full=false")
     with Client(member.endpoint) as db, Client(member.endpoint) as late:
         with db.lock("held"):
             queued = background(db.lock("held").acquire)

@@ -118,7 +118,8 @@ func (m *Member) Start(words []string, onExit func()) error {
 	m.command = exec.Command(words[0], words[1:]...)
 	m.command.Stdout = log
 	m.command.Stderr = log
-	m.command.Env = slices.DeleteFunc(os.Environ(), IsSetting)
+	// A sole member need not wait for former peers. Earlier releases and other servers would refuse the flag.
+	m.command.Env = append(slices.DeleteFunc(os.Environ(), IsSetting), "TENURE_INITIAL_PEER_WAIT=0s")
 	// In its own group, the server does not see Ctrl-C. The kernel ends it if this program is killed.
 	m.command.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
 	if err := m.command.Start(); err != nil {

@@ -5,7 +5,7 @@ import { once } from "node:events";
 import { mkdtempSync } from "node:fs";
 import { type AddressInfo, createServer, type Socket } from "node:net";
 import { tmpdir } from "node:os";
-import { basename, join } from "node:path";
+import { join } from "node:path";
 
 import { afterReading, keepAlive } from "../clock.js";
 import { ClosedError, UnavailableError } from "../errors.js";
@@ -78,8 +78,6 @@ export class ServerProcess {
       `--listen-client-urls=http://${this.endpoint}`,
       `--advertise-client-urls=http://${this.endpoint}`,
       "--listen-peer-urls=http://127.0.0.1:0",
-      // Gives each server its own cluster ID, so that a client notices when a port is reused.
-      `--initial-cluster-token=${basename(this.#folder)}`,
       ...this.flags,
     ];
     // The developer's TENURE_ and ETCD_ variables would configure the server.

@@ -56,8 +56,6 @@ class ServerProcess:
             f"--listen-client-urls=http://127.0.0.1:{self.port}",
             f"--advertise-client-urls=http://127.0.0.1:{self.port}",
             "--listen-peer-urls=http://127.0.0.1:0",
-            # Gives each server its own cluster ID, so that a client notices when a port is reused.
-            f"--initial-cluster-token={self._folder.name}",
             *flags,
         ]
         self._server: subprocess.Popen[bytes] | None = None

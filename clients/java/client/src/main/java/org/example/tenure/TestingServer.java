@@ -9,7 +9,6 @@ import java.net.Socket;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.util.List;
-import java.util.UUID;
 import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.stream.Stream;
 import org.jspecify.annotations.Nullable;
@@ -55,12 +54,9 @@ public class TestingServer implements AutoCloseable {
   }
 
   private TestingServer(List<String> flags, @Nullable Path given) {
-    String peer;
     Path binary;
-    try (var first = new ServerSocket(0, 1, InetAddress.getByName(HOST));
-        var second = new ServerSocket(0, 1, InetAddress.getByName(HOST))) {
-      port = first.getLocalPort();
-      peer = "http://" + HOST + ":" + second.getLocalPort();
+    try (var listener = new ServerSocket(0, 1, InetAddress.getByName(HOST))) {
+      port = listener.getLocalPort();
       folder = Files.createTempDirectory("tenure-testing-");
       janitor =
           new ProcessBuilder("/bin/sh", "-c", JANITOR, folder.toString())
@@ -80,10 +76,7 @@ public class TestingServer implements AutoCloseable {
             "--data-dir=" + folder.resolve("data"),
             "--listen-client-urls=http://" + endpoints(),
             "--advertise-client-urls=http://" + endpoints(),
-            "--listen-peer-urls=" + peer,
-            "--initial-advertise-peer-urls=" + peer,
-            "--initial-cluster=default=" + peer,
-            "--initial-cluster-token=" + UUID.randomUUID());
+            "--listen-peer-urls=http://" + HOST + ":0");
     command.command().addAll(flags);
     command.environment().keySet().removeIf(name -> name.matches("(TENURED?|ETCD)_.*"));
     command.redirectErrorStream(true).redirectOutput(folder.resolve("log").toFile());

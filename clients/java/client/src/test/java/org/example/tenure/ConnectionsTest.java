@@ -96,8 +96,11 @@ final class ConnectionsTest extends ClientTestBase {
 
   @Test
   void resolverFollowsAClusterWhoseDataWasReplaced() throws Exception {
-    String peer = "http://127.0.0.1:" + freePort();
-    TestingServer member = twin(peer, "old");
+    TestingServer member = fixtures.server("--data-dir=" + folder.resolve("old"));
+    member.stop();
+    Fixtures.run("cp", "-R", folder + "/old", folder + "/new");
+    member.start();
+
     Tenure client = fixtures.client(Tenure.builder(member.endpoints()));
     Json old = Json.of("service", name).with("id", "old").with("incarnation", 1).with("ttl_s", 600);
     Fixtures.post(
@@ -109,7 +112,7 @@ final class ConnectionsTest extends ClientTestBase {
     member.stop();
 
     // The new history passes the old revision at an address that the resolver does not know.
-    TestingServer twin = twin(peer, "new");
+    TestingServer twin = fixtures.server("--data-dir=" + folder.resolve("new"));
     Keys keys = twin.connect().kv();
     for (int i = 0; i < 20; i++) {
       keys.put(name, "");
@@ -158,9 +161,7 @@ final class ConnectionsTest extends ClientTestBase {
     TestingServer after = fixtures.server();
     Tenure other = fixtures.client(Tenure.builder(after.endpoints()));
     other.service(name).register();
-    for (int i = 0; i < 20; i++) {
-      other.kv().put(name, "");
-    }
+    Fixtures.post(other, "/v1/raise-revision", Json.of("above", 2_000_000_000_000_000L));
     after.stop();
 
     Tenure client =
@@ -217,16 +218,6 @@ final class ConnectionsTest extends ClientTestBase {
       Files.copy(good.resolve(file), other.resolve(file), StandardCopyOption.REPLACE_EXISTING);
     }
     assertEquals("v", outdated.kv().get(name).orElseThrow().value());
-  }
-
-  /** Starts a cluster whose IDs depend only on its peer URL. */
-  private TestingServer twin(String peer, String data) {
-    return fixtures.server(
-        "--data-dir=" + folder.resolve(data),
-        "--listen-peer-urls=" + peer,
-        "--initial-advertise-peer-urls=" + peer,
-        "--initial-cluster=default=" + peer,
-        "--initial-cluster-token=twins");
   }
 
   private static int freePort() throws Exception {

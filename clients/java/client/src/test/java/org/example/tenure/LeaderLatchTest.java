@@ -313,7 +313,7 @@ final class LeaderLatchTest extends ClientTestBase {
 
   @Test
   void fullQuotaIsAFailureUntilTheCandidateStands() throws Exception {
-    TestingServer server = fixtures.server();
+    TestingServer server = fixtures.server("--compact-when-full=false");
     Tenure client = fixtures.client(Tenure.builder(server.endpoints()));
     fixtures.own(client.election(name).lead("other"));
     Json alarm = Json.of("alarm", "NOSPACE").with("memberID", 1);
