@@ -253,7 +253,7 @@ func (c *Client) recordSuccess(call call, route *route, used *connection, took t
 		c.pool.renewedOver(route, used)
 	}
 	if slices.Contains(openingMethods, call.method) {
-		c.lookForSplit(call.cluster, route.member)
+		c.lookForSplit(call.cluster)
 		// Per-RPC credentials need no login.
 		c.hasLoggedIn.CompareAndSwap(false, c.name == "" && len(c.dialing) > 0)
 	}

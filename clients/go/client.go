@@ -31,8 +31,9 @@ import (
 // proxy and the server's --max-concurrent-streams should allow at least 100 streams.
 type Client struct {
 	settings
-	pool *pool
-	pin  pin
+	pool  *pool
+	pin   pin
+	split split
 	// admitting ends when Shutdown or Close is called.
 	admitting    context.Context
 	endAdmitting context.CancelCauseFunc

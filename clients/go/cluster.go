@@ -45,12 +45,10 @@ type cluster struct {
 	text string
 	// token is nil while a login is due, and authDisabled if the cluster has no authentication.
 	token atomic.Pointer[string]
-	// isCompared is set once the other endpoints have been asked for their cluster.
-	isCompared atomic.Bool
-	// check is the running check of whether the cluster serves, or nil. warnings has those that were logged
-	// about other clusters. The pin's lock guards both.
-	check    *servingCheck
-	warnings []string
+	// nextComparison is when the other addresses may be probed again. check is the running check of whether
+	// the cluster serves, or nil. The pin's lock guards both.
+	nextComparison moment
+	check          *servingCheck
 	// life is the parent of all sessions. It ends with a LostError after change has been set.
 	life    context.Context
 	endLife context.CancelCauseFunc
@@ -137,6 +135,7 @@ func (k *cluster) compare(other *mismatch) (isNew, canSucceed bool) {
 // resolveMismatch adopts a member's cluster if it can be the successor of the pinned one, and
 // otherwise skips the member. It returns the fault of the attempt.
 func (c *Client) resolveMismatch(ctx context.Context, pinned *cluster, route *route, other *mismatch) error {
+	route.isSuspect.Store(true)
 	c.pin.lock.Lock()
 	isNew, canSucceed := pinned.compare(other)
 	c.pin.lock.Unlock()
@@ -146,8 +145,8 @@ func (c *Client) resolveMismatch(ctx context.Context, pinned *cluster, route *ro
 	if isNew {
 		go func() {
 			defer close(decided)
-			if c.serves(pinned, route.member) {
-				c.noteSplit(pinned, route.member, other)
+			if c.readyMember(pinned, route.member) != nil {
+				c.noteBystander(pinned, other)
 			} else {
 				c.adopt(pinned, other)
 			}
@@ -168,7 +167,7 @@ func (c *Client) resolveMismatch(ctx context.Context, pinned *cluster, route *ro
 		return &fault{text, other.executed}
 	}
 
-	text += "; restart the application if the change is intended"
+	text += "; restart the application if the change is intended, or else check the endpoints or restore the data"
 	if c.pin.skipped != other.id {
 		c.pin.skipped = other.id
 		c.log(slog.LevelWarn, "endpoint skipped", "error", text)

@@ -7,6 +7,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"strings"
@@ -262,8 +263,11 @@ func TestClusterWithALowerRevisionIsSkipped(t *testing.T) {
 	bothServers(t, func(t *testing.T, outcome error, options ...tenure.Option) {
 		ctx, own, other := t.Context(), start(t), start(t)
 		ownID, otherID := clusterID(t, own), clusterID(t, other)
+		other.kill()
 		db := connect(t, own.endpoint+","+other.endpoint, append(options, tenure.Timeout(2*time.Second))...)
 		held := acquire(t, db.Lock("job"))
+		other.run("http")
+		equal(t, clusterID(t, other), otherID)
 		changes, _ := collect(db.KV().Watch(ctx, "k", 0))
 
 		own.kill()
@@ -285,6 +289,42 @@ func TestClusterWithALowerRevisionIsSkipped(t *testing.T) {
 		revision := put(t, connect(t, own.endpoint), "k", "v")
 		equal(t, next(t, changes).Revision, revision)
 	})
+}
+
+func TestRecreatedServerIsReportedUntilItIsAhead(t *testing.T) {
+	const advice = "restore the data"
+	ctx, server, log := t.Context(), start(t), make(lines, 1000)
+	db := connect(t, server.endpoint, tenure.TTL(10*time.Second), tenure.Logger(slog.New(slog.NewTextHandler(log, nil))))
+	held := acquire(t, db.Lock("job"))
+	waiter := background(func() error { return db.Lock("job").Do(ctx, nothing) })
+	awaitWaiters(t, db.Lock("job"), 1)
+	terms := make(chan *tenure.Term, 2)
+	background(func() error { return db.Election("e").Run(ctx, tenure.Candidate{}, untilCancelled(terms)) })
+	former := next(t, terms)
+	_, observing := collect(db.Election("e").Observe(ctx))
+	_, watching := collect(db.KV().Watch(ctx, "k", 0))
+	_, err := db.Register(ctx, tenure.Instance{Service: "web", TTL: 3 * time.Second})
+	must(t, err)
+
+	server.kill()
+	must(t, os.RemoveAll(server.data()))
+	server.run("http", "--initial-cluster-token=recreated")
+
+	_, reading := db.KV().Get(ctx, "k")
+	for _, err := range []error{reading, next(t, waiter), next(t, observing), next(t, watching)} {
+		mentions(t, err, advice)
+	}
+	eventually(t, "the lock is lost", func() bool { return held.Check() != nil })
+	eventually(t, "the loop logs the advice", func() bool {
+		line := next(t, log)
+		return strings.Contains(line, "standing again") && strings.Contains(line, advice)
+	})
+
+	server.post("/v1/raise-revision", `{"above": "2000000000000000"}`)
+	equal(t, next(t, terms).Token() > former.Token(), true)
+	resolver, err := db.Resolve(ctx, "web")
+	must(t, err)
+	eventually(t, "the instance is registered again", func() bool { return len(resolver.All()) == 1 })
 }
 
 func TestClientNeverReturnsToAClusterThatItLeft(t *testing.T) {

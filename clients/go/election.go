@@ -145,6 +145,9 @@ func (e *Election) win(ctx context.Context, candidate Candidate, rank *liveRank,
 			elected, err = a.awaitTerm(ctx, request, giveUp, func() {})
 		}
 		if err == nil {
+			err = session.ruleOutSplit(ctx)
+		}
+		if err == nil {
 			err = a.accept(elected.GetToken())
 		}
 		if err != nil {

@@ -20,8 +20,9 @@ const (
 )
 
 // Run stands for election again and again, and calls lead for each term as Lead does. It outlasts outages,
-// overload and a full quota or queue. Without WithWait, it also outlasts a missing permission, and a refused
-// login if an earlier one has succeeded. After a term of less than a second, it pauses for up to a second.
+// overload, a full quota or queue, and a second cluster among the endpoints. Without WithWait, it also outlasts
+// a missing permission, and a refused login if an earlier one has succeeded. After a term of less than a
+// second, it pauses for up to a second.
 //
 // To stop it, cancel the context. An error of lead also ends it, unless that is a LostError, or follows a
 // loss or a request to stop or hand over. The process is then no candidate, so it should exit or call Run again.
@@ -84,7 +85,7 @@ func (e *Election) winEventually(ctx context.Context, candidate Candidate, rank 
 		case isLost(err) || isOutage(err):
 			e.client.log(slog.LevelWarn, "standing again", "name", e.name, "error", err)
 			e.pause(ctx, outagePauses.pause())
-		case isFull(err) || isDenied(err, e.client.hasLoggedIn.Load()) && giveUp == never:
+		case isFull(err) || refusedFor(err, twoClusters) || isDenied(err, e.client.hasLoggedIn.Load()) && giveUp == never:
 			if err.Error() != loggedRefusal {
 				loggedRefusal = err.Error()
 				e.client.log(slog.LevelWarn, "standing again", "name", e.name, "error", err)

@@ -5,6 +5,7 @@ import (
 	"net"
 	"net/http"
 	"net/url"
+	"slices"
 	"time"
 
 	wire "example.org/tenure.git/clients/go/internal/wire/tenure"
@@ -65,3 +66,20 @@ func PinnedID(c *Client) string { return c.pin.get().demand() }
 
 // TimeForRetry exposes the decision to start another attempt.
 var TimeForRetry = timeForRetry
+
+// MakeComparisonDue lets the next request for a grant probe the other addresses again.
+func MakeComparisonDue(c *Client) {
+	c.pin.lock.Lock()
+	defer c.pin.lock.Unlock()
+	c.pin.current.nextComparison = 0
+}
+
+// IsUnrelated reports whether a client will never adopt a cluster.
+func IsUnrelated(c *Client, id uint64) bool {
+	c.pin.lock.Lock()
+	defer c.pin.lock.Unlock()
+	return slices.Contains(c.pin.excluded, id)
+}
+
+// HasSuspect reports whether the next request for a grant checks an address first.
+func HasSuspect(c *Client) bool { return len(c.pool.suspects()) > 0 }

@@ -200,6 +200,9 @@ func (l *Lock) acquireBy(ctx context.Context, giveUp moment) (*Locked, error) {
 		a, in := l.begin(ctx, session)
 		grants, err := awaitGrants(ctx, a, in, giveUp)
 		if err == nil {
+			err = session.ruleOutSplit(ctx)
+		}
+		if err == nil {
 			err = a.accept(grants[0].GetToken())
 		}
 

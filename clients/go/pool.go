@@ -26,7 +26,9 @@ const acquireMethod = "/tenure.v1.Locks/Acquire"
 
 // holderMethods have small messages. They may share the connection of urgent requests, so that a client
 // that only holds grants needs no other.
-var holderMethods = []string{acquireMethod, "/tenure.v1.Elections/Stand", "/tenure.v1.Sessions/Open", "/tenure.v1.Sessions/Follow"}
+var holderMethods = []string{
+	acquireMethod, memberListMethod, "/tenure.v1.Elections/Stand", "/tenure.v1.Sessions/Open", "/tenure.v1.Sessions/Follow",
+}
 
 // traffic is the kind of a request, which selects its connection.
 type traffic int
@@ -69,6 +71,8 @@ type member struct {
 	resolved atomic.Pointer[[]netip.Addr]
 	// failed is when the client last left the member after a failure or silence, and fellSilent after silence.
 	failed, fellSilent occurrence
+	// isSuspect is set if the member has refused the pinned ID, and has not been found harmless since.
+	isSuspect atomic.Bool
 
 	// The pool's lock guards the remaining fields.
 	connections []*connection
@@ -191,6 +195,20 @@ func (p *pool) size() int {
 		size += len(member.others)
 	}
 	return size
+}
+
+// sizeWithoutSpares returns the number of members that are probably different servers.
+func (p *pool) sizeWithoutSpares() int {
+	p.lock.Lock()
+	defer p.lock.Unlock()
+	return len(slices.DeleteFunc(p.members(), func(m *member) bool { return m.isSpare }))
+}
+
+// suspects returns the members that may be in another cluster.
+func (p *pool) suspects() []*member {
+	p.lock.Lock()
+	defer p.lock.Unlock()
+	return slices.DeleteFunc(p.members(), func(m *member) bool { return !m.isSuspect.Load() })
 }
 
 // hasOnly reports whether all members but spare ones are among these.

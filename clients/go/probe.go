@@ -41,6 +41,15 @@ func (p *pace) timeout(least, most time.Duration) time.Duration {
 
 // probe calls a member without a login. It returns errSilent or gRPC's error, and reports no outage.
 func (c *Client) probe(ctx context.Context, m *member) (*wire.ProbeResponse, error) {
+	out, err := c.probeFor(ctx, m, c.pin.get().demand())
+	if _, isForeign := errorOf(err).(*mismatch); isForeign {
+		m.isSuspect.Store(true)
+	}
+	return out, err
+}
+
+// probeFor is like probe, for any cluster ID.
+func (c *Client) probeFor(ctx context.Context, m *member, clusterID string) (*wire.ProbeResponse, error) {
 	connection, err := c.pool.borrow(m, probeMethod, urgent)
 	if err != nil {
 		return nil, err
@@ -51,7 +60,7 @@ func (c *Client) probe(ctx context.Context, m *member) (*wire.ProbeResponse, err
 	defer c.pool.watchdog.release(entry)
 
 	out := &wire.ProbeResponse{}
-	err = link{connection: connection, clusterID: c.pin.get().demand()}.invoke(ctx, probeMethod, &wire.ProbeRequest{}, out)
+	err = link{connection: connection, clusterID: clusterID}.invoke(ctx, probeMethod, &wire.ProbeRequest{}, out)
 	if err != nil && context.Cause(ctx) == errSilent {
 		c.pool.disconnectUnlessCurrent(m)
 		return nil, errSilent

@@ -4,6 +4,7 @@ package tenure_test
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"strconv"
 	"strings"
@@ -109,10 +110,12 @@ func TestClusterSeenBesideTheOwnIsAdoptedOnlyAsItsSuccessor(t *testing.T) {
 
 	for _, meet := range meetings {
 		for _, isSuccessor := range []bool{false, true} {
-			members, log := &split{isSuccessor: isSuccessor}, make(lines, 100)
-			db := members.connect(t, tenure.Timeout(time.Second), tenure.Logger(slog.New(slog.NewTextHandler(log, nil))))
+			members := &split{isSuccessor: isSuccessor}
+			db := members.connect(t, tenure.Timeout(time.Second))
 			meet(members, db)
-			eventually(t, "the split is logged", func() bool { return strings.Contains(next(t, log), "two clusters") })
+			eventually(t, "the other cluster is noted", func() bool {
+				return tenure.HasSuspect(db) && (isSuccessor || tenure.IsUnrelated(db, foreignCluster))
+			})
 
 			members.firstIsDown.Store(true)
 			members.lastIsDown.Store(true)
@@ -144,4 +147,120 @@ func TestImpatientCallersFollowARecovery(t *testing.T) {
 func readsForeignCluster(ctx context.Context, db *tenure.Client) bool {
 	pair, err := db.KV().Get(ctx, "cluster")
 	return err == nil && string(pair.Value) == strconv.Itoa(foreignCluster)
+}
+
+// atProbes handles the probes of one endpoint.
+func atProbes(endpoint string, handle func(exchange) error) tenure.Option {
+	return tenure.Dialing(grpc.WithChainUnaryInterceptor(func(
+		ctx context.Context, method string, in, out any, connection *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption,
+	) error {
+		call := exchange{ctx, in, out, func(ctx context.Context) error { return invoke(ctx, method, in, out, connection, options...) }}
+		if !strings.HasSuffix(method, "/Probe") || !strings.HasSuffix(connection.Target(), endpoint) {
+			return call.pass()
+		}
+		return handle(call)
+	}))
+}
+
+func isTwoClusters(t *testing.T, err error) {
+	t.Helper()
+	if refused, ok := errors.AsType[*tenure.RefusedError](err); !ok || refused.Reason != "TWO_CLUSTERS" {
+		t.Fatalf("got %v, want a refusal for TWO_CLUSTERS", err)
+	}
+}
+
+func TestNothingIsGrantedWhileTwoClustersServe(t *testing.T) {
+	ctx, own, other, log := t.Context(), start(t), start(t), make(lines, 100)
+	slow := atProbes(other.endpoint, func(call exchange) error {
+		time.Sleep(100 * time.Millisecond)
+		return call.pass()
+	})
+	db := connect(t, own.endpoint+","+other.endpoint, slow, tenure.OrderedEndpoints(), tenure.Logger(slog.New(slog.NewTextHandler(log, nil))))
+
+	err := db.Lock("job").Do(ctx, nothing)
+	isTwoClusters(t, err)
+	for _, server := range []*server{own, other} {
+		mentions(t, err, server.endpoint+" is in cluster "+clusterID(t, server))
+	}
+	put(t, db, "k", "v")
+	terms := make(chan *tenure.Term, 1)
+	background(func() error { return db.Election("e").Run(ctx, tenure.Candidate{}, untilCancelled(terms)) })
+	eventually(t, "the loop logs the refusal", func() bool { return strings.Contains(next(t, log), "two clusters") })
+
+	other.kill()
+	must(t, db.Lock("job").Do(ctx, nothing))
+	must(t, next(t, terms).Check())
+}
+
+func TestLateSecondClusterSparesHoldersButNotWaiters(t *testing.T) {
+	ctx, own, other := t.Context(), start(t), newServer(t)
+	db := connect(t, own.endpoint+","+other.endpoint, tenure.OrderedEndpoints())
+	held := acquire(t, db.Lock("job"))
+	waiter := background(func() error { return db.Lock("job").Do(ctx, nothing) })
+	awaitWaiters(t, db.Lock("job"), 1)
+
+	other.run("http")
+	eventually(t, "a request is refused", func() bool {
+		tenure.MakeComparisonDue(db)
+		return db.Lock("other").Do(ctx, nothing) != nil
+	})
+
+	must(t, held.Check())
+	must(t, held.Release())
+	isTwoClusters(t, next(t, waiter))
+	acquire(t, connect(t, own.endpoint).Lock("job"))
+}
+
+func TestClusterThatDoesNotServeBlocksNothing(t *testing.T) {
+	own, other := start(t), start(t)
+	db := connect(t, own.endpoint+","+other.endpoint, tenure.OrderedEndpoints(), atProbes(other.endpoint, func(call exchange) error {
+		err := call.pass()
+		call.out.(*wire.ProbeResponse).Ready = false
+		return err
+	}))
+
+	acquire(t, db.Lock("job"))
+}
+
+func TestFirstRequestWaitsOnlyForAnAddressThatCannotBeAMember(t *testing.T) {
+	own, hung := start(t), tenuretest.New(t).Endpoint()
+	cases := map[string]struct {
+		urls  []string
+		waits bool
+	}{
+		"listed":            {[]string{own.endpoint, hung}, false},
+		"behind proxies":    {[]string{"a:1", "b:1"}, false},
+		"unlisted":          {[]string{own.endpoint, "b:1"}, true},
+		"more than members": {[]string{"a:1"}, true},
+	}
+
+	for name, test := range cases {
+		list := intercept("/MemberList", func(call exchange) error {
+			out := call.out.(*etcd.MemberListResponse)
+			for _, url := range test.urls {
+				out.Members = append(out.Members, &etcd.Member{ClientURLs: []string{"http://" + url}})
+			}
+			return nil
+		})
+		// The clock leaves out the writes, which a busy disk can delay.
+		var listed, requested time.Time
+		clock := intercept("", func(call exchange) error {
+			switch call.in.(type) {
+			case *etcd.MemberListRequest:
+				listed = time.Now()
+			case *wire.AcquireLockRequest:
+				requested = time.Now()
+			}
+			return call.pass()
+		})
+		db := connect(t, own.endpoint+","+hung, clock, list, tenure.OrderedEndpoints(), atProbes(hung, func(call exchange) error {
+			<-call.ctx.Done()
+			return errCut
+		}))
+
+		acquire(t, db.Lock(name))
+		if waited := requested.Sub(listed); (waited > 700*time.Millisecond) != test.waits || waited > 1800*time.Millisecond {
+			t.Errorf("%s: the first request waited for %v", name, waited)
+		}
+	}
 }

@@ -73,6 +73,9 @@ func obtainIn[T any](ctx context.Context, session *Session, giveUp moment, try f
 		if err := session.admit(ctx, giveUp); err != nil {
 			return nil, err
 		}
+		if err := session.ruleOutSplit(ctx); err != nil {
+			return nil, err
+		}
 		grant, err := try(ctx, session)
 		if err != errRestart && !refusedFor(err, "ACQUISITION_ENDED") {
 			return grant, err
@@ -92,4 +95,6 @@ func mayPass(err error, session *Session) bool {
 }
 
 // isPassingOutage reports whether a waiter repeats a request after this error.
-func isPassingOutage(err error) bool { return isOutage(err) && !errors.Is(err, ErrTLS) }
+func isPassingOutage(err error) bool {
+	return isOutage(err) && !errors.Is(err, ErrTLS) && !errors.Is(err, ErrClusterChanged)
+}
