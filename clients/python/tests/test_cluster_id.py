@@ -10,16 +10,19 @@ import importlib.util
 import json
 import shutil
 import subprocess
+import time
 from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
-from support import PATIENCE, Member, Proxy, background, eventually, post, require
+from support import PATIENCE, Member, Proxy, background, eventually, is_free, post, require
 
-from tenure import Client, ClusterChanged, Compacted, Lost, OutcomeUnknown, Stale, Unavailable, aio
+from tenure import Client, ClusterChanged, Compacted, Lost, OutcomeUnknown, Refused, Stale, Unavailable, aio
 from tenure._connection import cluster as _cluster
 from tenure._connection import probes as _probes
 from tenure._connection import responses as _responses
+from tenure._connection import split as _split
+from tenure._connection.timeline import Pin
 
 #: A restored cluster waits for the longest TTL in its backup.
 TTL = 3
@@ -54,6 +57,20 @@ def second(member, tmp_path):
     start(second)
     yield second
     second.kill()
+
+
+@pytest.fixture
+def bystanders(monkeypatch):
+    """Record the clusters that clients have found beside their own."""
+    note = Pin.note_bystander
+    found = []
+
+    def record(pin, timeline, refusal):
+        note(pin, timeline, refusal)
+        found.append(refusal.cluster_id)
+
+    monkeypatch.setattr(Pin, "note_bystander", record)
+    return found
 
 
 def start(member):
@@ -317,7 +334,7 @@ def test_a_client_never_returns_to_a_cluster_that_it_has_left(first, second):
 
 
 @pytest.mark.parametrize("opens_session", [False, True])
-def test_a_client_stays_with_its_cluster_while_that_serves(member, second, caplog, opens_session):
+def test_a_client_stays_with_its_cluster_while_that_serves(member, second, bystanders, opens_session):
     start(member)
     write(second, 20)
     with contextlib.closing(Proxy(member.endpoint)) as proxy:
@@ -325,11 +342,11 @@ def test_a_client_stays_with_its_cluster_while_that_serves(member, second, caplo
         db.kv.put("k", "own")
         if opens_session:
             db.lease(LONG_TTL).close()
-            eventually(lambda: "two clusters" in caplog.text)
+            eventually(lambda: bystanders)
 
     with db:
         assert db.kv.get("k").text == "own"
-        eventually(lambda: "two clusters" in caplog.text)
+        eventually(lambda: bystanders)
 
         # The other cluster is now known to be unrelated.
         member.kill()
@@ -337,7 +354,7 @@ def test_a_client_stays_with_its_cluster_while_that_serves(member, second, caplo
             db.kv.get("k")
 
 
-def test_a_client_waits_for_its_cluster_to_elect_a_leader(member, second, caplog, monkeypatch):
+def test_a_client_waits_for_its_cluster_to_elect_a_leader(member, second, bystanders, monkeypatch):
     results = [_probes.Probed(True, True, is_unready=True)] * 3
 
     async def probe(*arguments):
@@ -352,11 +369,13 @@ def test_a_client_waits_for_its_cluster_to_elect_a_leader(member, second, caplog
 
     with db:
         db.kv.get("k")
-        eventually(lambda: "two clusters" in caplog.text)
+        eventually(lambda: bystanders)
         assert db.kv.get("k").text == "own"
 
 
-def test_a_client_follows_a_successor_once_its_own_cluster_has_stopped(member, second, caplog, monkeypatch):
+def test_a_client_follows_a_successor_once_its_own_cluster_has_stopped(
+    member, second, bystanders, monkeypatch
+):
     decode = _responses._error_of
 
     def as_successor(told, headers):
@@ -368,10 +387,123 @@ def test_a_client_follows_a_successor_once_its_own_cluster_has_stopped(member, s
     monkeypatch.setattr(_responses, "_error_of", as_successor)
     with Client([member.endpoint, second.endpoint]) as db:
         db.lease(LONG_TTL).close()
-        eventually(lambda: "two clusters" in caplog.text)
+        eventually(lambda: bystanders)
 
         member.kill()
         assert db.kv.get("other")
+
+
+def test_nothing_is_granted_while_two_clusters_serve(member, second, caplog, monkeypatch):
+    async def slow_probe(target, timeline):
+        await asyncio.sleep(0.1)
+        return await _probes.probe(target, timeline)
+
+    start(member)
+    monkeypatch.setattr(_split, "probe", slow_probe)
+    terms = []
+    with Client([member.endpoint, second.endpoint], ordered_endpoints=True) as db:
+        with pytest.raises(Refused) as refusal:
+            db.lock("job").acquire()
+        assert refusal.value.reason == "TWO_CLUSTERS"
+        for server in (member, second):
+            assert f"{server.endpoint} is in cluster {cluster_id(server):x}" in str(refusal.value)
+        assert db.kv.put("k", "v")
+        background(db.election("e").run, lambda term: (terms.append(term), term.lost.wait()))
+        eventually(lambda: "two clusters" in caplog.text)
+        assert not terms
+
+        second.kill()
+        db.lock("job").acquire().check()
+        eventually(lambda: terms)
+
+
+def test_a_late_second_cluster_spares_holders_but_not_waiters(member, second, monkeypatch):
+    start(member)
+    second.kill()
+    monkeypatch.setattr(_split, "_ROUND_INTERVAL", 0.05)
+    with Client([member.endpoint, second.endpoint], ordered_endpoints=True) as db:
+        with db.lock("job") as held:
+            waiter = background(db.lock("job").acquire)
+            eventually(lambda: db.lock("job").inspect().waiters)
+            start(second)
+            eventually(lambda: background(lambda: db.lock("other").acquire().release()).exception(PATIENCE))
+            held.check()
+
+        assert waiter.exception(PATIENCE).reason == "TWO_CLUSTERS"
+        eventually(lambda: is_free(db, "job"))
+
+
+def test_a_cluster_that_does_not_serve_blocks_nothing(member, second, monkeypatch):
+    async def probe(target, timeline):
+        if timeline.cluster_id == other:
+            return _probes.Probed(True, True, is_unready=True)
+        return await _probes.probe(target, timeline)
+
+    start(member)
+    other = cluster_id(second)
+    monkeypatch.setattr(_split, "probe", probe)
+    with Client([member.endpoint, second.endpoint], ordered_endpoints=True) as db:
+        db.lock("job").acquire().check()
+
+
+@pytest.mark.parametrize(
+    ("urls", "waits"),
+    [(["{own}", "{hung}"], False), (["a:1", "b:1"], False), (["{own}", "b:1"], True), (["a:1"], True)],
+)
+def test_the_first_request_waits_only_for_an_address_that_cannot_be_a_member(
+    member, monkeypatch, urls, waits
+):
+    call = _cluster.Cluster.call
+    sent = {}
+
+    async def list_members(cluster, path, message, **options):
+        sent[path] = time.monotonic()
+        if path != "/v3/cluster/member/list":
+            return await call(cluster, path, message, **options)
+        addresses = [url.format(own=member.endpoint, hung=hung.endpoint) for url in urls]
+        return {"members": [{"clientURLs": [f"http://{address}"]} for address in addresses]}
+
+    start(member)
+    monkeypatch.setattr(_cluster.Cluster, "call", list_members)
+    with contextlib.closing(Proxy(member.endpoint)) as hung:
+        hung.hold_requests = ("/",)
+        with Client([member.endpoint, hung.endpoint], ordered_endpoints=True) as db:
+            db.lock("job").acquire()
+
+    waited = sent["/v1/locks/acquire"] - sent["/v3/cluster/member/list"]
+    assert (waited > 0.7, waited < 1.8) == (waits, True)
+
+
+def test_a_recreated_server_is_reported_until_it_is_ahead(member, caplog):
+    advice = "restore the data"
+    start(member)
+    terms = []
+    with Client(member.endpoint, ttl=10, timeout=PATIENCE) as db, db.register("web", port=1, ttl=TTL):
+        held = db.lock("job").acquire()
+        waiter = background(db.lock("job").acquire)
+        eventually(lambda: db.lock("job").inspect().waiters)
+        background(db.election("e").run, lambda term: (terms.append(term), term.lost.wait()))
+        eventually(lambda: terms)
+        events = db.election("e").observe()
+        take(events)
+        changes = db.kv.watch("k")
+
+        member.kill()
+        shutil.rmtree(member.data)
+        member.start("--initial-cluster-token=recreated")
+
+        for attempt in (lambda: db.kv.get("k"), lambda: waiter.result(PATIENCE), lambda: take(events)):
+            with pytest.raises(ClusterChanged, match=advice):
+                attempt()
+        with pytest.raises(Compacted, match=advice):
+            take(changes)
+        eventually(lambda: not held.remaining)
+        eventually(lambda: any("campaigning again" in line and advice in line for line in caplog.messages))
+
+        post("/v1/raise-revision", member.endpoint, above="2000000000000000")
+        eventually(lambda: len(terms) == 2)
+        resolver = db.resolve("web")
+        eventually(lambda: resolver.all)
 
 
 def test_a_member_that_is_not_serving_has_executed_nothing(endpoints, name, monkeypatch):

@@ -91,7 +91,7 @@ class Cluster:
         self._members = Members(options, self.spawn, lambda: on_contact(False))
         self.silence = SilenceDetector(self._members, pin, self.spawn)
         self._surveyor = Surveyor(self._members, pin, self.spawn)
-        self._split = SplitDetector(self._members, pin, self.spawn)
+        self.split = SplitDetector(self._members, pin, self.spawn, self.call)
         self._slots = Slots(_CALLS_MAX)
         self._release_slots = Slots(_CALLS_MAX)
         self._logins: dict[tuple[Pool, Timeline], asyncio.Task[None]] = {}
@@ -235,7 +235,7 @@ class Cluster:
         answer = await self._send(call)
         sent.sort(key=lambda moment: moment == answer.sent)
         if path in _OPENINGS:
-            self._split.on_opening(call.timeline)
+            self.split.look()
 
         self.last_failure = ""
         self._on_contact(True)
@@ -429,7 +429,7 @@ class Cluster:
         except (NotConnected, Broken, Fault) as error:
             fault = error if isinstance(error, Fault) else Fault(str(error), isinstance(error, Broken))
             if isinstance(fault, Mismatch):
-                fault = self._split.on_refusal(member, fault)
+                fault = self.split.on_refusal(member, fault)
 
             if timeline.ended.reason:
                 # Behind a proxy, streams may still lead to the previous cluster.

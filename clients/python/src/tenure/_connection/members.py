@@ -40,6 +40,14 @@ class Members:
             members += pools[:count]
         return members
 
+    def count_servers(self) -> int:
+        """Return the number of addresses. Of a name with both IP versions, only one version counts."""
+        count = 0
+        for host in self._pools:
+            ipv6 = sum(":" in ip for ip in host.ips)
+            count += max(ipv6, len(host.ips) - ipv6, 1)
+        return count
+
     @property
     def may_be_several(self) -> bool:
         """Whether there may be another member than the current one."""

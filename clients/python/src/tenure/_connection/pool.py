@@ -43,6 +43,14 @@ class Pool:
         #: When the client last left after a failure or silence, and when it last found silence.
         self.failed_at = -math.inf
         self.silent_at = -math.inf
+        #: The member has refused the pinned cluster ID, and has not been found harmless since.
+        self.is_suspect = False
+
+    @property
+    def label(self) -> str:
+        """The endpoint, with the IP address if its name has several."""
+        ips = self._host.ips
+        return f"{self.address.text} ({ips[self._index % len(ips)]})" if len(ips) > 1 else self.address.text
 
     async def take(self, timeout: float, may_block: bool = True) -> Connection:
         """Return an idle or a new connection, which must be given back."""

@@ -57,6 +57,7 @@ async def probe(member: Pool, timeline: Timeline) -> Probed:
         response = decode(status, connection.headers, body)
         cost = _clock.now() - sent + int(response.get("leader_round_trip_us", 0)) / 1e6
     except Mismatch as refusal:
+        member.is_suspect = True
         return Probed(True, refusal=refusal)
     except (Fault, Error, ValueError, TypeError, OverflowError) as error:
         is_unimplemented = isinstance(error, Refused) and error.code == _UNIMPLEMENTED

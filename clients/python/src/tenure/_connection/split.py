@@ -8,43 +8,78 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+from collections.abc import Coroutine
+from typing import Any, Callable
 
 from .. import _clock
-from .._warnings import warn
+from .._latch import Interrupted, Latch, unless
+from ..errors import Error, Refused
 from .host import Spawn
 from .members import Members
+from .options import Address
 from .pool import Pool
-from .probes import probe
-from .responses import Fault, Mismatch
+from .probes import Probed, probe
+from .responses import Fault, Message, Mismatch
 from .timeline import Pin, Timeline
 
+TWO_CLUSTERS = "TWO_CLUSTERS"
+_FAILED_PRECONDITION = 9
 #: Seconds that the pinned cluster gets to elect a leader, and between the probes meanwhile.
 _UNREADY_MAX = 5.0
 _UNREADY_INTERVAL = 0.25
+#: Least seconds between two rounds of probes for another cluster.
+_ROUND_INTERVAL = 30.0
+#: Seconds that the first request for a grant may wait for such a round.
+_FIRST_WAIT = 1.0
+
+Call = Callable[[str, Message], Coroutine[Any, Any, Message]]
 
 
 class SplitDetector:
-    """Keeps a client with its cluster while that serves, and warns of the others."""
+    """Keeps a client with its cluster while that serves, and refuses grants while another one serves too."""
 
-    def __init__(self, members: Members, pin: Pin, spawn: Spawn) -> None:
+    def __init__(self, members: Members, pin: Pin, spawn: Spawn, call: Call) -> None:
         self._members = members
         self._pin = pin
         self._spawn = spawn
+        self._call = call
         #: The latest decision about each other cluster, by its ID.
         self._decisions: dict[int, asyncio.Task[None]] = {}
-        self._reported: set[str] = set()
+        #: The latest round of probes, its timeline, and the earliest time for the next.
+        self._probes: dict[Pool, asyncio.Task[None]] = {}
+        self._compared: Timeline | None = None
+        self._next_round = -math.inf
+        self._first_wait: asyncio.Task[None] | None = None
 
-    def on_opening(self, timeline: Timeline) -> None:
-        """Probe all other addresses in the background, once for each cluster ID."""
-        if timeline.is_compared or not self._members.has_choice:
+    def look(self) -> None:
+        """Probe all other addresses in the background, if a round is due."""
+        timeline = self._pin.timeline
+        if not self._members.has_choice or (timeline is self._compared and _clock.now() < self._next_round):
             return
 
-        timeline.is_compared = True
-        for other in self._others(self._members.current):
-            self._spawn(self._compare(timeline, other))
+        self._compared = timeline
+        self._next_round = _clock.now() + _ROUND_INTERVAL
+        others = self._others(self._members.current)
+        self._probes = {other: self._spawn(self._compare(timeline, other)) for other in others}
+
+    async def rule_out(self) -> None:
+        """Raise `Refused` if another cluster serves beside the pinned one."""
+        if not self._members.has_choice:
+            return
+
+        self.look()
+        self._first_wait = self._first_wait or self._spawn(self._await_strangers())
+        if not self._first_wait.done():
+            await asyncio.wait([self._first_wait])
+
+        suspects = [member for member in self._members.all() if member.is_suspect]
+        for refusal in await asyncio.gather(*map(self._verify, suspects)):
+            if refusal is not None:
+                raise refusal
 
     def on_refusal(self, member: Pool, refusal: Mismatch) -> Fault:
         """Return the fault of an attempt at another cluster. Calls try other members during the decision."""
+        member.is_suspect = True
         is_settled = refusal.cluster_id in (0, self._pin.timeline.cluster_id, *self._pin.unrelated)
         try:
             if is_settled or not self._others(member):
@@ -64,43 +99,90 @@ class SplitDetector:
             other.close_idle()
 
         if refusal is not None:
-            self._on_split(timeline, other, refusal)
+            self._spawn(self._note_if_bystander(timeline, other, refusal))
+
+    async def _await_strangers(self) -> None:
+        """Wait briefly for the probes, unless their addresses may all be members."""
+        outstanding = [other for other, task in self._probes.items() if not task.done()]
+        if not outstanding or self._members.count_servers() == 1:
+            return
+
+        needless = Latch()
+
+        async def check_members() -> None:
+            if not await self._has_stranger(outstanding):
+                needless.set("all addresses may be members")
+
+        check = self._spawn(check_members())
+        with contextlib.suppress(Interrupted):
+            await unless(asyncio.wait(list(self._probes.values())), needless, timeout=_FIRST_WAIT)
+        check.cancel()
+
+    async def _has_stranger(self, outstanding: list[Pool]) -> bool:
+        """Return whether the member list shows that the addresses cannot all be members."""
+        try:
+            listed = (await self._call("/v3/cluster/member/list", {})).get("members", [])
+            urls = [Address.parse(url) for member in listed for url in member.get("clientURLs", [])]
+        except (Error, ValueError):
+            return False
+
+        def is_listed(member: Pool) -> bool:
+            return any((url.host, url.port) == (member.address.host, member.address.port) for url in urls)
+
+        has_unlisted = is_listed(self._members.current) and not all(map(is_listed, outstanding))
+        return has_unlisted or self._members.count_servers() > len(listed)
+
+    async def _verify(self, suspect: Pool) -> Refused | None:
+        """Return the error if a suspect is ready in another cluster while the pinned one serves."""
+        timeline = self._pin.timeline
+        other = (await probe(suspect, timeline)).refusal
+        is_ready = other is not None and (await probe(suspect, Timeline(other.cluster_id))).cost < math.inf
+        own = await self._find_ready(timeline, suspect) if is_ready else None
+        if other is None or own is None:
+            suspect.is_suspect = False
+            return None
+
+        text = (
+            f"the endpoints lead to two clusters, which can grant the same lock: {own.label} is in cluster"
+            f" {timeline.cluster_id:x}, and {suspect.label} is in cluster {other.cluster_id:x};"
+            " stop one of them, or remove it from the endpoints"
+        )
+        return Refused(text, _FAILED_PRECONDITION, TWO_CLUSTERS)
 
     async def _decide(self, member: Pool, refusal: Mismatch) -> None:
         """Follow the cluster of `member`, unless the pinned one serves."""
         timeline = self._pin.timeline
-        if await self._is_serving(timeline, member):
-            self._on_split(timeline, member, refusal)
-        elif not timeline.ended.reason:
+        if not await self._note_if_bystander(timeline, member, refusal) and not timeline.ended.reason:
             with contextlib.suppress(Fault):
                 self._pin.observe(refusal.cluster_id, refusal.revision, False)
 
-    async def _is_serving(self, timeline: Timeline, refuser: Pool) -> bool:
+    async def _note_if_bystander(self, timeline: Timeline, member: Pool, refusal: Mismatch) -> bool:
+        """Return whether the cluster of `timeline` serves beside that of `member`, and record that."""
+        is_serving = await self._find_ready(timeline, member) is not None
+        if is_serving:
+            self._pin.note_bystander(timeline, refusal)
+        return is_serving
+
+    async def _find_ready(self, timeline: Timeline, refuser: Pool) -> Pool | None:
+        """Return a ready member of the cluster of `timeline`. Wait for the end of an election."""
+
+        async def probe_one(member: Pool) -> tuple[Pool, Probed]:
+            return member, await probe(member, timeline)
+
         give_up = _clock.now() + _UNREADY_MAX
         while True:
             is_unready = False
-            probes = [self._spawn(probe(other, timeline)) for other in self._others(refuser)]
+            probes: list[asyncio.Task[tuple[Pool, Probed]]]
+            probes = [self._spawn(probe_one(other)) for other in self._others(refuser)]
             for response in asyncio.as_completed(probes):
-                probed = await response
+                member, probed = await response
                 if probed.cost < math.inf:
-                    return True
+                    return member
                 is_unready |= probed.is_unready
 
             if not is_unready or _clock.now() >= give_up:
-                return False
+                return None
             await asyncio.sleep(_UNREADY_INTERVAL)
 
     def _others(self, member: Pool) -> list[Pool]:
         return [other for other in self._members.all() if other is not member]
-
-    def _on_split(self, timeline: Timeline, other: Pool, refusal: Mismatch) -> None:
-        self._pin.note_bystander(timeline, refusal)
-
-        text = (
-            f"the endpoints lead to two clusters, which can grant the same lock: {other.address.text} is in"
-            f" cluster {refusal.cluster_id:x}, but this client uses cluster {timeline.cluster_id:x};"
-            " run `tenure doctor` with these endpoints"
-        )
-        if text not in self._reported:
-            self._reported.add(text)
-            warn(text)

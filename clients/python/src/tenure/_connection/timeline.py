@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from .._callbacks import log
 from .._latch import Latch
+from .._warnings import warn
 from .responses import Fault, Mismatch
 
 
@@ -20,8 +21,6 @@ class Timeline:
         self.revision = 0
         #: The auth token, or `None` until authenticated.
         self.token: str | None = None
-        #: The other endpoints have been asked for their cluster.
-        self.is_compared = False
         #: The client has moved to another cluster ID, and never returns.
         self.ended = Latch()
 
@@ -72,10 +71,11 @@ class Pin:
             text = (
                 f"the member belongs to cluster {cluster_id:x} at revision {revision}, but this client uses"
                 f" cluster {current.cluster_id:x} at revision {current.revision};"
-                " restart the application if the change is intended"
+                " restart the application if the change is intended, or else check the endpoints or restore"
+                " the data"
             )
             if is_new:
-                log.warning("skipping an endpoint: %s", text)
+                warn(f"skipping an endpoint: {text}")
             raise Fault(text, may_be_done, is_foreign=True)
 
     def note_bystander(self, timeline: Timeline, refusal: Mismatch) -> None:

@@ -436,7 +436,7 @@ async def _obtain(acquisition: Acquisition, give_up: float, cutoff: float, refus
     try:
         try:
             grants = await unless(
-                acquisition.request(give_up), acquisition.loss, refusal, timeout=cutoff - _clock.now()
+                _request(acquisition, give_up), acquisition.loss, refusal, timeout=cutoff - _clock.now()
             )
             if not acquisition.loss.reason:
                 acquisition.accept(grants)
@@ -466,6 +466,14 @@ async def _obtain(acquisition: Acquisition, give_up: float, cutoff: float, refus
     # It ended before any code ran under it.
     await acquisition.finish()
     return False
+
+
+async def _request(acquisition: Acquisition, give_up: float) -> list[Message]:
+    """Wait for the grants. Raise `Refused` if a second cluster serves before or after that."""
+    await acquisition.cluster.split.rule_out()
+    grants = await acquisition.request(give_up)
+    await acquisition.cluster.split.rule_out()
+    return grants
 
 
 def _may_pass(error: Error, session: HolderSession | None) -> bool:

@@ -18,6 +18,7 @@ from .._clock import Duration
 from .._connection.backoff import Backoff
 from .._connection.hints import is_denial
 from .._connection.responses import Message
+from .._connection.split import TWO_CLUSTERS
 from .._holder.acquisition import Acquisition, acquire
 from .._holder.holder import HolderSession, with_identity
 from .._holder.scope import Scope, Scopes
@@ -138,9 +139,10 @@ class Election:
         """Call `lead` for each term, until `stop` or the client's end. Returning from it resigns.
 
         The other arguments are those of `Election.lead`. The candidate stands again after a lost term, an
-        outage, or a full quota or queue. Without `wait`, it also outlasts a missing permission, and a refused
-        login if an earlier one has succeeded. An exception of `lead` is only logged if it follows a loss or a
-        request to stop or hand over. Others fail the term and, except for a loss or an outage, are raised.
+        outage, a full quota or queue, or a second cluster among the endpoints. Without `wait`, it also
+        outlasts a missing permission, and a refused login if an earlier one has succeeded. An exception of
+        `lead` is only logged if it follows a loss or a request to stop or hand over. Others fail the term
+        and, except for a loss or an outage, are raised.
         The pause is 1 to 5 s after a refusal or a failed term, and up to 1 s after a term below a second.
         """
         candidacy = self.lead(value, **candidate)
@@ -254,7 +256,7 @@ class Retry:
             # Settings that have worked before may work again, for example after a certificate's renewal.
             return self._pin.has_contact
         if isinstance(error, Refused) and self._is_standing:
-            if error.reason in ("QUOTA", "QUEUE_FULL"):
+            if error.reason in ("QUOTA", "QUEUE_FULL", TWO_CLUSTERS):
                 return has_time
             return self._wait == math.inf and is_denial(error.code, str(error), self._pin.has_logged_in)
         return isinstance(error, (Lost, Stale, Unavailable, OutcomeUnknown))
