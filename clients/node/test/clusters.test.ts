@@ -1,12 +1,18 @@
 // "Cluster IDs" in docs/internals/holder-protocol.md, for endpoints that lead to two clusters.
 
 import assert from "node:assert/strict";
+import { once } from "node:events";
+import { rmSync } from "node:fs";
 import type { ServerResponse } from "node:http";
 import { test, type TestContext } from "node:test";
 
 import { Cluster } from "../src/connection/cluster.js";
 import { Settings } from "../src/connection/settings.js";
-import { proxy, refuse, until } from "./fixture.js";
+import { ClusterChangedError, type RefusedError } from "../src/index.js";
+import { TestServer } from "../src/testing.js";
+import { connect, FIRST, folder, post, proxy, refuse, suspend, unique, until } from "./fixture.js";
+
+const binary = `${process.env.TENURE_BIN}/tenured`;
 
 const OWN = 0xaan;
 const OTHER = 0xbbn;
@@ -74,7 +80,8 @@ test("a client stays with its cluster while that serves, and never follows the u
   const { cluster, first, last, warnings, read } = await pinned(t);
   first.isUp = false;
   assert.equal(await read(), OWN);
-  assert.match(warnings.join(), /two clusters.* cluster bb, .* cluster aa/);
+  assert.match(warnings.join(), /from aa to bb, although the first still serves/);
+  await assert.rejects(cluster.split.ruleOut([]), /two clusters.* cluster aa, .* cluster bb/);
 
   last.isUp = false;
   await assertRejectsOther(cluster);
@@ -90,20 +97,20 @@ test("concurrent calls wait for an election in their cluster", async (t) => {
 });
 
 test("a cluster that refuses the probe after the first session is unrelated", async (t) => {
-  const { cluster, first, last, warnings, read } = await pinned(t);
+  const { cluster, first, last, read } = await pinned(t);
   await read("/v1/sessions/open");
-  await until(() => warnings[0]);
+  await until(() => first.probes > 0 && !cluster.timeline.ready);
 
   first.isUp = last.isUp = false;
   await assertRejectsOther(cluster);
 });
 
 test("a cluster that has refused while it was behind stays unrelated when it is ahead", async (t) => {
-  const { cluster, first, other, last, warnings, read } = await pinned(t);
+  const { cluster, first, other, last, read } = await pinned(t);
   first.isUp = false;
   other.revision = 1;
   await read();
-  await until(() => warnings[0]);
+  await until(() => last.probes > 0 && !cluster.timeline.ready);
 
   last.isUp = false;
   other.revision = 9;
@@ -118,4 +125,133 @@ test("a successor is followed only when the pinned cluster has stopped serving",
 
   last.isUp = false;
   assert.equal(await read(), OTHER);
+});
+
+/** Starts a member of another cluster, which responds to probes only after the first request is due. */
+async function stranger(t: TestContext) {
+  const member = new FakeMember(OTHER, 9);
+  const endpoint = await proxy(t, (path, response) => setTimeout(() => member.serve(path, response), 100));
+  return { member, endpoint };
+}
+
+async function waitersOf(name: string, endpoint = FIRST): Promise<unknown> {
+  return (await post<{ waiters?: object[] }>("/v1/locks/inspect", { name }, endpoint)).waiters;
+}
+
+test("nothing is granted while two clusters serve", async (t) => {
+  const { member, endpoint } = await stranger(t);
+  const warnings: string[] = [];
+  const options = { orderedEndpoints: true, onWarning: (text: string) => warnings.push(text) };
+  const db = connect(t, `${FIRST},${endpoint}`, options);
+  const name = unique();
+
+  const message = new RegExp(`${FIRST} is in cluster [0-9a-f]+, and ${endpoint} is in cluster bb`);
+  await assert.rejects(db.locks.acquire(name), { reason: "TWO_CLUSTERS", message });
+  await db.kv.put(name, "v");
+  let terms = 0;
+  void db.election(name).run("", async ({ signal }) => {
+    terms++;
+    await once(signal, "abort");
+  });
+  await until(() => warnings.some((text) => text.includes("two clusters")));
+  assert.equal(terms, 0);
+
+  member.isUp = false;
+  await db.locks.request(name, () => {});
+  await until(() => terms);
+});
+
+test("a late second cluster spares holders, but not waiters", async (t) => {
+  const { member, endpoint } = await stranger(t);
+  member.isUp = false;
+  const db = connect(t, `${FIRST},${endpoint}`, {
+    orderedEndpoints: true,
+    ttlMs: 600_000,
+    timeoutMs: 120_000,
+  });
+  const name = unique();
+  const held = await db.locks.acquire(name);
+  const waiter = db.locks.acquire(name).catch((error: RefusedError) => error.reason);
+  await until(() => waitersOf(name));
+
+  member.isUp = true;
+  suspend(t, 31_000);
+  await until(() => db.locks.request(unique(), () => false).catch(() => true));
+
+  assert.equal(await held.release(), true);
+  assert.equal(await waiter, "TWO_CLUSTERS");
+  await connect(t).locks.request(name, { waitMs: 30_000 }, () => {});
+});
+
+test("a cluster that does not serve blocks nothing", async (t) => {
+  const { member, endpoint } = await stranger(t);
+  member.unreadyProbes = Infinity;
+
+  await connect(t, `${FIRST},${endpoint}`, { orderedEndpoints: true }).locks.request(unique(), () => {});
+  assert.equal(member.probes, 1);
+});
+
+test("the first request waits only for an address that cannot be a member", async (t) => {
+  let urls: string[] = [];
+  const own = await proxy(t, (path, response) => {
+    const members = urls.map((url) => ({ clientURLs: [`http://${url}`] }));
+    return path.endsWith("/member/list") && response.end(JSON.stringify({ header: {}, members }));
+  });
+  const hung = await proxy(t, () => true);
+  const cases: [string[], number][] = [
+    [[own, hung], 0],
+    [["a:1", "b:1"], 0],
+    [[own, "b:1"], 1],
+    [["a:1"], 1],
+  ];
+
+  for (const [listed, seconds] of cases) {
+    urls = listed;
+    const cluster = new Cluster(new Settings([own, hung], { orderedEndpoints: true }));
+    t.after(() => cluster.closed.set());
+    await cluster.call("/v3/maintenance/status", {});
+
+    const began = performance.now();
+    await cluster.split.ruleOut([]);
+    assert.equal(Math.floor((performance.now() - began) / 950), seconds, listed.join());
+  }
+});
+
+test("a recreated server is reported until it is ahead", async (t) => {
+  const advice = /restore the data/;
+  const data = folder(t);
+  await using old = await TestServer.start({ binary, flags: [`--data-dir=${data}`] });
+  const warnings: string[] = [];
+  const db = old.client({ ttlMs: 10_000, onWarning: (text) => warnings.push(text) });
+  const held = await db.locks.acquire("job");
+  const waiter = db.locks.acquire("job").catch((error: unknown) => error);
+  await until(() => waitersOf("job", old.endpoint));
+  let terms = 0;
+  void db.election("e").run("", async ({ signal }) => {
+    terms++;
+    await once(signal, "abort");
+  });
+  await until(() => terms);
+  await db.register("web", { port: 1, ttlMs: 3000 });
+  const resolver = await db.resolve("web");
+
+  await old.stop();
+  rmSync(data, { recursive: true });
+  const flags = [`--listen-client-urls=http://${old.endpoint}`, "--initial-cluster-token=recreated"];
+  const recreated = await TestServer.start({ binary, flags });
+  t.after(() => recreated.close());
+
+  await assert.rejects(db.kv.get("k"), advice);
+  const error = await waiter;
+  assert.ok(error instanceof ClusterChangedError);
+  assert.match(error.message, advice);
+  await until(() => held.signal.aborted);
+  for (const subject of ["skipping an endpoint", "a campaign or term", "cannot watch service"]) {
+    await until(() => warnings.some((text) => text.startsWith(subject) && advice.test(text)));
+  }
+
+  await post("/v1/raise-revision", { above: "2000000000000000" }, old.endpoint);
+  await until(() => terms === 2);
+  await connect(t, old.endpoint).register("web", { port: 2 });
+  await until(() => resolver.all.length === 2);
 });

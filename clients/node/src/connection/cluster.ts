@@ -18,7 +18,7 @@ import { Members } from "./members.js";
 import { decode, Fault, type Message, type Reply, WrongCluster } from "./response.js";
 import type { Settings } from "./settings.js";
 import { Slots } from "./slots.js";
-import { Split } from "./split.js";
+import { type MemberList, Split } from "./split.js";
 import { Pin, type Timeline } from "./timeline.js";
 
 /** Limits an attempt that may be repeated. Probes miss a dead connection, or a member behind a load balancer. */
@@ -64,6 +64,7 @@ interface Attempt extends Limits, AttemptOptions {
 export class Cluster {
   readonly members: Members;
   readonly chooser: Chooser;
+  readonly split: Split;
   /** The application has called `shutdown` or `close`: nothing new starts. */
   readonly closing = new Latch();
   /** The last holder has stopped: all calls but releases end. */
@@ -71,14 +72,15 @@ export class Cluster {
   lastFailure = "no response";
   hasLoggedIn = false;
   readonly #pin = new Pin();
-  readonly #split: Split;
   readonly #slots = new Slots();
   readonly #releaseSlots = new Slots();
 
   constructor(readonly settings: Settings) {
     this.members = new Members(settings);
-    this.#split = new Split(this.members, this.#pin, settings, this.closed);
-    this.chooser = new Chooser(this.members, this.#pin, this.#split, this.closed, settings.orderedEndpoints);
+    this.split = new Split(this.members, this.#pin, this.closed, (stops) =>
+      this.call<MemberList>("/v3/cluster/member/list", {}, { stops }),
+    );
+    this.chooser = new Chooser(this.members, this.#pin, this.split, this.closed, settings.orderedEndpoints);
     this.closed.onSet(() => this.members.close());
   }
 
@@ -147,7 +149,7 @@ export class Cluster {
       const response = await this.#exchange(member, timeline, path, request, { ...login }, limits);
 
       this.chooser.onSuccess(member, sent.idleMs, response.header?.raft_term);
-      if (OPENINGS.has(path)) this.#split.lookFor(timeline);
+      if (OPENINGS.has(path)) this.split.look();
       this.lastFailure = "no response";
       return Object.assign(response as T & Message, { sent });
     } catch (error) {
@@ -162,6 +164,10 @@ export class Cluster {
 
       const fault = new Fault(`${member.name}: ${error.message}`, error.mayBeDone, error.kind);
       attempt.faults?.set(member, fault);
+      if (fault.kind === "foreign" && !timeline.warnings.has(fault.message)) {
+        timeline.warnings.add(fault.message);
+        this.settings.warn("skipping an endpoint", fault);
+      }
       throw fault;
     }
   }
@@ -290,7 +296,7 @@ export class Cluster {
   /** Follows the cluster of a member that has refused the pinned ID, or throws the reason not to. */
   async #considerMove(member: Member, timeline: Timeline, refusal: WrongCluster): Promise<void> {
     const { clusterId, revision } = refusal;
-    const serves = this.#split.confirm(member, timeline, refusal);
+    const serves = this.split.confirm(member, timeline, refusal);
     const objection =
       this.#pin.objectionTo(clusterId, revision) ??
       ((await serves) ? "although the first still serves" : undefined);

@@ -42,6 +42,8 @@ export class Member {
   failedAt = -Infinity;
   /** The successful calls since the client moved here. */
   successes = 0;
+  /** It has refused the pinned cluster ID, and has not been found harmless since. */
+  isSuspect = false;
   readonly #agent = new http.Agent({ keepAlive: true, maxFreeSockets: 32, timeout: IDLE_MS });
 
   constructor(
@@ -52,6 +54,11 @@ export class Member {
   ) {
     this.name = authority(endpoint.host, endpoint.port);
     Object.assign(this.#agent, { createConnection: () => this.#connect(settings).setNoDelay() });
+  }
+
+  /** The endpoint, with the IP address if it has a name. */
+  get label(): string {
+    return this.address === this.endpoint.host ? this.name : `${this.name} (${this.address})`;
   }
 
   /** Sends a request once. Throws a `Fault`, the reason of a stop, or the error of `onLine`. */

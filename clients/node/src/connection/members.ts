@@ -49,6 +49,23 @@ export class Members {
     return this.all.filter((other) => other !== member && other.address);
   }
 
+  /** Waits for the running lookup of an endpoint that has no address yet. */
+  async awaitAddresses(endpoint: Endpoint): Promise<void> {
+    const isUnresolved = this.all.some((member) => member.endpoint === endpoint && !member.address);
+    if (isUnresolved) await this.#lookups.get(endpoint)?.failure;
+  }
+
+  /** Returns the number of addresses. Of a name with both IP versions, only one version counts. */
+  countServers(): number {
+    let count = 0;
+    for (const endpoint of this.#settings.endpoints) {
+      const members = this.all.filter((member) => member.endpoint === endpoint);
+      const ipv6 = members.filter((member) => isIP(member.address) === 6).length;
+      count += Math.max(ipv6, members.length - ipv6);
+    }
+    return count;
+  }
+
   /** Moves on from a member that has failed, unless another call has done so. */
   leave(member: Member, next = this.#successorOf(member)): void {
     // Behind a load balancer, only a new connection reaches another member.

@@ -1,80 +1,173 @@
 // Endpoints that lead to another cluster, where other processes can get the same locks.
 // "Cluster IDs" in docs/internals/holder-protocol.md is the rule.
 
-import { now } from "../clock.js";
-import { Latch, waitAny } from "../latch.js";
+import { after, now } from "../clock.js";
+import { RefusedError } from "../errors.js";
+import { join, Latch, type Stops, waitAny } from "../latch.js";
+import { type Endpoint, parseEndpoints } from "./endpoint.js";
 import type { Member } from "./member.js";
 import type { Members } from "./members.js";
 import { sendProbe } from "./probe.js";
 import { decode, type Reply, WrongCluster } from "./response.js";
-import type { Settings } from "./settings.js";
-import type { Pin, Timeline } from "./timeline.js";
+import { type Pin, Timeline } from "./timeline.js";
 
+export const TWO_CLUSTERS = "TWO_CLUSTERS";
+const FAILED_PRECONDITION = 9;
 /** Time that the pinned cluster gets to become ready, as in an election. */
 const READY_WAIT_MS = 5000;
 const READY_POLL_MS = 250;
+/** The least time between two rounds of probes for another cluster. */
+const ROUND_INTERVAL_MS = 30_000;
+/** The longest wait of the first request for such a round. */
+const FIRST_WAIT_MS = 1000;
+
+export interface MemberList {
+  members?: { clientURLs?: string[] }[];
+}
 
 export class Split {
+  /** The outstanding probes of the latest round. */
+  #probes = new Map<Endpoint, Promise<unknown>>();
+  /** Created by the first request for a grant, and set when that may be sent. */
+  #firstWait: Latch | undefined;
+
   constructor(
     private readonly members: Members,
     private readonly pin: Pin,
-    private readonly settings: Settings,
     private readonly closed: Latch,
+    private readonly listMembers: (stops: Stops) => Promise<MemberList>,
   ) {}
 
-  /** Probes all other addresses in the background, once for each cluster ID. That cluster has just served. */
-  lookFor(timeline: Timeline): void {
-    if (timeline.isCompared) return;
-    timeline.isCompared = true;
+  /** Probes all other addresses in the background, if a round is due. */
+  look(): void {
+    const { timeline } = this.pin;
+    if (now() < timeline.nextRound) return;
+    timeline.nextRound = now() + ROUND_INTERVAL_MS;
 
-    const compare = async (other: Member): Promise<void> => {
-      const reply = await sendProbe(other, timeline, [this.closed]).catch(() => undefined);
-      if (other !== this.members.current) other.closeIdle();
-
-      const result = reply && decode(reply).result;
-      if (result instanceof WrongCluster) this.#report(other, timeline, result);
-    };
-    for (const other of this.members.except(this.members.current)) void compare(other);
+    const probes = (this.#probes = new Map<Endpoint, Promise<unknown>>());
+    for (const { endpoint } of this.members.all) {
+      if (probes.has(endpoint)) continue;
+      const probe = this.#compare(endpoint, timeline).finally(() => probes.delete(endpoint));
+      probes.set(endpoint, probe);
+    }
   }
 
-  /** Returns whether the pinned cluster serves although `member` has refused its ID, and reports that. */
+  /** Throws if another cluster serves beside the pinned one, or at a stop. */
+  async ruleOut(stops: Stops): Promise<void> {
+    if (this.members.all.length === 1) return;
+
+    this.look();
+    this.#firstWait ??= this.#awaitStrangers();
+    await waitAny([this.#firstWait, ...stops]);
+
+    const suspects = this.members.all.filter((member) => member.isSuspect);
+    if (suspects.length > 0) await join(Promise.all(suspects.map((one) => this.#verify(one))), stops);
+  }
+
+  /** Returns whether the pinned cluster serves although `member` has refused its ID, and records that. */
   async confirm(member: Member, timeline: Timeline, refusal: WrongCluster): Promise<boolean> {
+    member.isSuspect = true;
     if (this.pin.unrelated.has(refusal.clusterId)) return false;
 
-    timeline.serves ??= this.#serves(timeline, member).finally(() => (timeline.serves = undefined));
-    const serves = await timeline.serves;
-    if (serves) this.#report(member, timeline, refusal);
+    const serves = (await this.#sharedReady(timeline, member)) !== undefined;
+    if (serves && !timeline.ended.isSet && !refusal.isSuccessor) this.pin.unrelated.add(refusal.clusterId);
     return serves;
   }
 
-  async #serves(timeline: Timeline, refusing: Member): Promise<boolean> {
+  async #compare(endpoint: Endpoint, timeline: Timeline): Promise<void> {
+    const compare = async (other: Member): Promise<void> => {
+      const refusal = await this.#refusalOf(other, timeline);
+      if (other !== this.members.current) other.closeIdle();
+      if (refusal) void this.confirm(other, timeline, refusal);
+    };
+
+    await this.members.awaitAddresses(endpoint);
+    const others = this.members.except(this.members.current);
+    await Promise.all(others.filter((other) => other.endpoint === endpoint).map(compare));
+  }
+
+  /** Returns a latch that is set when the probes have ended, or their addresses may all be members. */
+  #awaitStrangers(): Latch {
+    const over = new Latch();
+    if (this.#probes.size === 0 || this.members.countServers() === 1) {
+      over.set();
+      return over;
+    }
+
+    over.onSet(after(FIRST_WAIT_MS, () => over.set()));
+    void Promise.all(this.#probes.values()).then(() => over.set());
+    void this.#hasStranger([over])
+      .catch(() => false)
+      .then((hasStranger) => hasStranger || over.set());
+    return over;
+  }
+
+  /** Returns whether the member list shows that the addresses cannot all be members. */
+  async #hasStranger(stops: Stops): Promise<boolean> {
+    const { members = [] } = await this.listMembers(stops);
+    if (this.members.countServers() > members.length) return true;
+
+    const urls = parseEndpoints(members.flatMap(({ clientURLs = [] }) => clientURLs).join(), false);
+    const isListed = ({ host, port }: Endpoint): boolean =>
+      urls.some((url) => url.host === host && url.port === port);
+    return isListed(this.members.current.endpoint) && ![...this.#probes.keys()].every(isListed);
+  }
+
+  /** Throws if a suspect is a ready member of another cluster while the pinned one serves. */
+  async #verify(suspect: Member): Promise<void> {
+    const { timeline } = this.pin;
+    const other = await this.#refusalOf(suspect, timeline);
+    const foreign = other && Object.assign(new Timeline(), { clusterId: other.clusterId });
+    const isReady = foreign && (await this.#readiness(suspect, foreign, [this.closed]));
+    const own = isReady && (await this.#sharedReady(timeline, suspect));
+    if (!own) {
+      suspect.isSuspect = false;
+      return;
+    }
+
+    const text =
+      `the endpoints lead to two clusters, which can grant the same lock: ${own.label} is in cluster ` +
+      `${timeline.clusterId.toString(16)}, and ${suspect.label} is in cluster ` +
+      `${foreign.clusterId.toString(16)}; stop one of them, or remove it from the endpoints`;
+    throw new RefusedError(text, TWO_CLUSTERS, FAILED_PRECONDITION);
+  }
+
+  #sharedReady(timeline: Timeline, refusing: Member): Promise<Member | undefined> {
+    timeline.ready ??= this.#findReady(timeline, refusing).finally(() => (timeline.ready = undefined));
+    return timeline.ready;
+  }
+
+  /** Returns a ready member of the cluster of `timeline`. Waits for the end of an election. */
+  async #findReady(timeline: Timeline, refusing: Member): Promise<Member | undefined> {
     const giveUp = now() + READY_WAIT_MS;
-    const ready = new Latch();
-    const stops = [ready, this.closed];
+    const found = new Latch();
+    const stops = [found, this.closed];
+    let ready: Member | undefined;
 
     const responds = async (other: Member): Promise<boolean> => {
-      const reply = await sendProbe(other, timeline, stops).catch(() => undefined);
-      const isReady = reply && readinessOf(reply);
-      if (isReady) ready.set();
+      const isReady = await this.#readiness(other, timeline, stops);
+      if (isReady) {
+        ready = other;
+        found.set();
+      }
       return isReady !== undefined;
     };
     for (;;) {
       const responses = await Promise.all(this.members.except(refusing).map(responds));
-      if (!responses.includes(true) || now() >= giveUp) return ready.isSet;
-      if (await waitAny(stops, READY_POLL_MS)) return ready.isSet;
+      if (!responses.includes(true) || now() >= giveUp) return ready;
+      if (await waitAny(stops, READY_POLL_MS)) return ready;
     }
   }
 
-  #report(member: Member, timeline: Timeline, { clusterId, isSuccessor }: WrongCluster): void {
-    if (timeline.ended.isSet) return;
-    if (!isSuccessor) this.pin.unrelated.add(clusterId);
+  async #readiness(member: Member, timeline: Timeline, stops: Stops): Promise<boolean | undefined> {
+    const reply = await sendProbe(member, timeline, stops).catch(() => undefined);
+    return reply && readinessOf(reply);
+  }
 
-    const text =
-      `${member.name} is in cluster ${clusterId.toString(16)}, but this client uses cluster ` +
-      `${timeline.clusterId.toString(16)}; run \`tenure doctor\` with these endpoints`;
-    if (timeline.warnings.has(text)) return;
-    timeline.warnings.add(text);
-    this.settings.warn("the endpoints lead to two clusters, which can grant the same lock", new Error(text));
+  async #refusalOf(member: Member, timeline: Timeline): Promise<WrongCluster | undefined> {
+    const reply = await sendProbe(member, timeline, [this.closed]).catch(() => undefined);
+    const result = reply && decode(reply).result;
+    return result instanceof WrongCluster ? result : undefined;
   }
 }
 

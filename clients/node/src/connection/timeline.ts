@@ -10,11 +10,11 @@ export class Timeline {
   /** 0 until the first response. */
   clusterId = 0n;
   revision = 0n;
-  /** The other endpoints have been asked for their cluster. */
-  isCompared = false;
-  /** The running check of whether this cluster still serves. */
-  serves: Promise<boolean> | undefined;
-  /** The warnings about other clusters that have been logged. */
+  /** The earliest time at which the other addresses are probed for another cluster. */
+  nextRound = -Infinity;
+  /** The running search for a ready member of this cluster. */
+  ready: Promise<Member | undefined> | undefined;
+  /** The warnings about skipped members that have been logged. */
   readonly warnings = new Set<string>();
   /** The headers that prove the login. */
   login: Record<string, string> | undefined;
@@ -60,7 +60,9 @@ export class Pin {
 
   rejection(clusterId: bigint, objection: string, mayBeDone: boolean): Fault {
     const text = `the cluster ID would change ${change(this.timeline, clusterId)}, ${objection}`;
-    return new Fault(`${text}; restart the application if this is intended`, mayBeDone, "foreign");
+    const advice =
+      "restart the application if this is intended, or else check the endpoints or restore the data";
+    return new Fault(`${text}; ${advice}`, mayBeDone, "foreign");
   }
 }
 

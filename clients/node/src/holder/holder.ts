@@ -57,7 +57,9 @@ export class Holder {
         try {
           acquisition = new Acquisition(await this.#session(stops), claim, this.grace);
           outlastsOutages = true;
+          await this.cluster.split.ruleOut(stops);
           await acquisition.request(giveUp, stops);
+          await this.cluster.split.ruleOut(stops);
           throwIfStopped(stops);
           if (acquisition.remainingMs()) break;
           throw acquisition.loss.reason;

@@ -1,6 +1,7 @@
 // A candidate that stands for term after term; see "Candidates" in docs/internals/holder-protocol.md.
 
 import { backoff, now } from "../clock.js";
+import { TWO_CLUSTERS } from "../connection/split.js";
 import {
   isDenied,
   isOutage,
@@ -92,7 +93,10 @@ export class Campaign {
 
   /** Returns the pause after a failed candidacy. Throws an error that neither time nor an operator repairs. */
   #pauseAfter(error: unknown): number {
-    if (isDenied(error, this.holder.cluster.hasLoggedIn) || isRefusal(error, "QUOTA", "QUEUE_FULL")) {
+    if (
+      isDenied(error, this.holder.cluster.hasLoggedIn) ||
+      isRefusal(error, "QUOTA", "QUEUE_FULL", TWO_CLUSTERS)
+    ) {
       if (describe(error) !== this.#lastRefusal) {
         this.holder.cluster.settings.warn(`a candidacy in ${this.claim.name} was refused; retrying`, error);
       }

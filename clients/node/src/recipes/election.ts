@@ -68,7 +68,8 @@ export class Election {
 
   /**
    * Calls `work` for each term, with `value` published; returning resigns. Campaigns again after a term, an
-   * outage, a full quota or queue, a missing permission, and a refused login if an earlier one has succeeded.
+   * outage, a full quota or queue, a second cluster among the endpoints, a missing permission, and a refused
+   * login if an earlier one has succeeded.
    * The signal and the client's end abort the term's signal at once; this call resolves once `work` has settled.
    *
    * If `work` throws before a loss or a request to stop or hand over, its term is recorded as failed, and this
