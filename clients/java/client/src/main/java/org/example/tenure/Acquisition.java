@@ -88,7 +88,7 @@ final class Acquisition {
     // The report that has woken a waiter may spare it the repetition.
     Json entry = session.entryOf(this);
     if (entry.text("state").equals("GRANTED") && entry.has("guard")) {
-      return accept(entry.object("guard"), 0);
+      return accept(entry.object("guard"), 0, limit);
     }
 
     Json request =
@@ -127,11 +127,16 @@ final class Acquisition {
     hasLeftNothing = isFirst && !isInDoubt && response.text("outcome").equals("BUSY");
     boolean isGranted = response.text("outcome").equals(claim.isTerm() ? "LEADING" : "GRANTED");
     Json guard = (claim.isTerm() ? response : response.first("grants")).object("guard");
-    return accept(isGranted ? guard : new Json(), response.object("header").number("revision"));
+    long revision = response.object("header").number("revision");
+    return accept(isGranted ? guard : new Json(), revision, limit);
   }
 
   /** Records a grant or, with an empty guard, the revision at which there was none. */
-  private @Nullable Held accept(Json guard, long revision) {
+  private @Nullable Held accept(Json guard, long revision, Limit limit) {
+    if (guard.has("token")) {
+      session.cluster.splitCheck.ruleOut(limit);
+    }
+
     synchronized (session) {
       news.drainPermits();
       token = guard.number("token");

@@ -71,7 +71,8 @@ final class Campaign {
         return null;
       }
       if (e instanceof ClusterChangedException
-          || (e instanceof RefusedException refusal && (refusal.isDenial || refusal.isFull()))) {
+          || (e instanceof RefusedException refusal
+              && (refusal.isDenial || refusal.concernsAllClients()))) {
         report(e);
         return null;
       }

@@ -23,20 +23,20 @@ final class Cluster {
 
   final Members members;
   final Chooser chooser;
+  final SplitCheck splitCheck;
   final Statistics statistics = new Statistics();
 
   /** Seconds for an ordinary call with all its attempts. */
   final double timeout;
 
   private final Transport transport;
-  private final SplitCheck splitCheck;
   private final Semaphore calls = new Semaphore(CALLS_MAX);
 
   Cluster(Members members, Transport transport, double timeout, boolean isOrdered) {
     this.members = members;
     this.transport = transport;
     this.timeout = timeout;
-    splitCheck = new SplitCheck(members, transport);
+    splitCheck = new SplitCheck(members, transport, this::send);
     chooser = new Chooser(members, splitCheck, isOrdered);
   }
 
@@ -142,7 +142,7 @@ final class Cluster {
       Json response =
           new Attempt(chooser, member, call, this::retry)
               .run(transport, timeline, life.atMost(seconds), life);
-      splitCheck.onSuccess(member, timeline, call);
+      splitCheck.onSuccess(call);
       return response;
     } catch (Fault fault) {
       if (fault.otherCluster != null) {

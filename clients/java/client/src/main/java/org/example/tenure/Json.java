@@ -97,6 +97,16 @@ final class Json {
     return list;
   }
 
+  List<String> texts(String name) {
+    List<String> texts = new ArrayList<>();
+    if (fields.get(name) instanceof JsonArray array) {
+      for (JsonElement element : array) {
+        texts.add(element instanceof JsonPrimitive value ? value.getAsString() : "");
+      }
+    }
+    return texts;
+  }
+
   Json first(String name) {
     List<Json> list = list(name);
     return list.isEmpty() ? new Json() : list.get(0);

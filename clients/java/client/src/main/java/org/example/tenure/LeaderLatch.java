@@ -37,7 +37,10 @@ public final class LeaderLatch implements AutoCloseable {
      */
     void onEnded(Held term) throws Exception;
 
-    /** Reports each new {@link LeaderLatch#failure}, except a full quota or queue. */
+    /**
+     * Reports each new {@link LeaderLatch#failure}, except a full quota or queue, or a second
+     * cluster among the endpoints.
+     */
     default void onFailed(RuntimeException error) throws Exception {}
   }
 
@@ -127,9 +130,9 @@ public final class LeaderLatch implements AutoCloseable {
 
   /**
    * Returns the error that keeps the latch from standing, other than an outage. After a missing
-   * permission or a full quota or queue, the latch keeps trying, and the error clears when it
-   * stands. It gives up at an invalid request, or at a login or TLS settings that have never
-   * worked.
+   * permission, a full quota or queue, or a second cluster among the endpoints, the latch keeps
+   * trying, and the error clears when it stands. It gives up at an invalid request, or at a login
+   * or TLS settings that have never worked.
    */
   public synchronized Optional<RuntimeException> failure() {
     return Optional.ofNullable(campaign == null ? null : campaign.failure);
@@ -245,8 +248,8 @@ public final class LeaderLatch implements AutoCloseable {
   }
 
   private void announce(RuntimeException error) {
-    // Applications may exit in this listener, which would not help a cluster that is full.
-    if (!(error instanceof RefusedException refusal && refusal.isFull())) {
+    // Applications may exit in this listener, which would not help a full or split cluster.
+    if (!(error instanceof RefusedException refusal && refusal.concernsAllClients())) {
       listeners.forEach(listener -> tell(() -> listener.onFailed(error)));
     }
   }

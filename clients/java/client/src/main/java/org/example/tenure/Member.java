@@ -29,6 +29,9 @@ final class Member {
   /** The time at which the client last left it after a failure or silence. */
   volatile double failedAt = -Clock.NEVER;
 
+  /** It has refused the pinned cluster ID, and has not been found harmless since. */
+  volatile boolean isSuspect;
+
   private final Deque<Connection> idle = new ArrayDeque<>();
   private boolean isRetired;
 
@@ -67,6 +70,11 @@ final class Member {
   synchronized void retire() {
     isRetired = true;
     disconnect();
+  }
+
+  @Override
+  public String toString() {
+    return endpoint + (endpoint.isAddress() ? "" : " (" + address.getHostAddress() + ")");
   }
 
   private synchronized @Nullable Connection poll() {

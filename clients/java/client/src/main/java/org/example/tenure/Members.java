@@ -1,5 +1,6 @@
 package org.example.tenure;
 
+import java.net.Inet6Address;
 import java.net.InetAddress;
 import java.net.UnknownHostException;
 import java.util.ArrayList;
@@ -94,6 +95,23 @@ final class Members {
     return endpoints.stream()
         .flatMap(endpoint -> resolved.getOrDefault(endpoint, List.of()).stream())
         .toList();
+  }
+
+  /** Returns the addresses of an endpoint, after waiting for its first lookup. */
+  List<Member> awaitAddresses(Endpoint endpoint, Limit limit) {
+    limit.poll(() -> !isResolving(List.of(endpoint)));
+    return all().stream().filter(member -> member.endpoint.equals(endpoint)).toList();
+  }
+
+  /** Returns the number of addresses. Of a name with both IP versions, only one version counts. */
+  synchronized long countServers() {
+    long count = 0;
+    for (Endpoint endpoint : endpoints) {
+      List<Member> members = resolved.getOrDefault(endpoint, List.of());
+      long ipv6 = members.stream().filter(one -> one.address instanceof Inet6Address).count();
+      count += Math.max(1, Math.max(ipv6, members.size() - ipv6));
+    }
+    return count;
   }
 
   boolean isClosed() {

@@ -11,6 +11,9 @@ final class Pin {
   private volatile Timeline timeline = new Timeline();
   private long revisionMax;
 
+  /** The cluster that was last rejected, so that retries do not repeat the warning. */
+  private long rejected;
+
   Timeline timeline() {
     return timeline;
   }
@@ -60,12 +63,17 @@ final class Pin {
 
   /** Returns the failure of an attempt at a cluster that the client does not follow. */
   synchronized Fault rejection(long id, long revision, boolean mayBeExecuted) {
-    return new Fault(
-        Fault.Kind.FOREIGN,
-        mayBeExecuted,
+    String text =
         String.format(
             "the member belongs to cluster %x at revision %s, but this client uses cluster %x at"
-                + " revision %s; restart the application if the change is intended",
-            id, revision, timeline.id, revisionMax));
+                + " revision %s; restart the application if the change is intended, or else check"
+                + " the endpoints or restore the data",
+            id, revision, timeline.id, revisionMax);
+    if (rejected != id) {
+      rejected = id;
+      // A slow log must not hold the lock that every response needs.
+      Threads.start(() -> Log.warning("skipping an endpoint: " + text));
+    }
+    return new Fault(Fault.Kind.FOREIGN, mayBeExecuted, text);
   }
 }

@@ -24,7 +24,10 @@ public class RefusedException extends TenureException {
     return reason;
   }
 
-  boolean isFull() {
-    return reason.equals("QUOTA") || reason.equals("QUEUE_FULL");
+  /** Returns whether the cause lies in the cluster, where it may pass without this client. */
+  boolean concernsAllClients() {
+    return reason.equals("QUOTA")
+        || reason.equals("QUEUE_FULL")
+        || reason.equals(SplitCheck.TWO_CLUSTERS);
   }
 }

@@ -1,6 +1,5 @@
 package org.example.tenure;
 
-import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicReference;
 
 /** A client's state for one cluster ID. Sessions, guards and logins belong to one timeline. */
@@ -8,8 +7,8 @@ final class Timeline {
   /** The auth token; empty before a login. */
   final AtomicReference<String> token = new AtomicReference<>("");
 
-  /** The other endpoints have been asked for their cluster. */
-  final AtomicBoolean isCompared = new AtomicBoolean();
+  /** The earliest time at which the other addresses are probed for another cluster. */
+  volatile double nextRound = -Clock.NEVER;
 
   /** The cluster ID; 0 until the first response. */
   volatile long id;

@@ -56,13 +56,13 @@ final class Transport {
     }
   }
 
-  Probe probe(Member member, Limit limit) {
+  Probe probe(Member member, Timeline timeline, Limit limit) {
     Connection connection = member.take(true);
     boolean isReusable = false;
     try {
       Watchdog.watch(connection, limit);
       connection.open(member.endpoint, member.address, tls);
-      Response response = connection.send(encode(member, pin.timeline(), PROBE, ""));
+      Response response = connection.send(encode(member, timeline, PROBE, ""));
       member.answeredAt = Clock.now();
 
       String body = response.readBody();

@@ -164,6 +164,8 @@ final class Waiter {
 
   private @Nullable Held queue(Acquisition acquisition) {
     Limit alive = limit.or(() -> acquisition.remaining() == 0);
+    cluster.splitCheck.ruleOut(alive);
+
     while (true) {
       try {
         Held held =

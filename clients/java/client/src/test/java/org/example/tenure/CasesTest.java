@@ -146,7 +146,7 @@ final class CasesTest {
         case "found" ->
             eventually(
                 (double) within, () -> actor.db.resolve(name).all().size() == step.number("count"));
-        case "fault" -> fault(Fixtures.texts(step, "words"));
+        case "fault" -> fault(step.texts("words"));
         default -> throw new AssertionError("unknown step " + step);
       }
     }

@@ -87,16 +87,6 @@ final class Fixtures {
     return vectors;
   }
 
-  static List<String> texts(Json message, String field) {
-    return JsonParser.parseString(message.toString())
-        .getAsJsonObject()
-        .getAsJsonArray(field)
-        .asList()
-        .stream()
-        .map(JsonElement::getAsString)
-        .toList();
-  }
-
   static Json post(Tenure client, String path, Json request) {
     return client.cluster.send(new Call(path, request));
   }

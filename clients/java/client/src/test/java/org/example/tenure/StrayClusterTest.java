@@ -16,7 +16,7 @@ import org.junit.jupiter.params.provider.ValueSource;
 
 /** A client of cluster 10, whose second endpoint leads to cluster 11 with a higher revision. */
 final class StrayClusterTest extends ClientTestBase {
-  private final List<String> warnings = fixtures.warningsAbout("two clusters");
+  private final List<String> warnings = fixtures.warningsAbout("skipping an endpoint");
   private FakeMember own;
   private FakeMember stray;
   private Tenure client;
@@ -46,7 +46,11 @@ final class StrayClusterTest extends ClientTestBase {
     meetStrayCluster();
 
     assertEquals(10, client.cluster.timeline().id);
-    assertEquals(1, warnings.size());
+    eventually(() -> warnings.size() == 1);
+    var error =
+        assertThrows(
+            RefusedException.class, () -> client.cluster.splitCheck.ruleOut(Limit.after(60)));
+    assertEquals("TWO_CLUSTERS", error.reason());
   }
 
   @Test

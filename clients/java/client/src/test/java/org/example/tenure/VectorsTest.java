@@ -91,7 +91,7 @@ final class VectorsTest extends ClientTestBase {
     String longest = "a".repeat((int) file.number("bytes_max") - 2) + "=1";
     assertEquals(file.number("guards_max"), Guard.parse(most).size());
     assertEquals(1, Guard.parse(longest).size());
-    Stream.concat(Fixtures.texts(file, "refused").stream(), Stream.of(most + ",a=1", "a" + longest))
+    Stream.concat(file.texts("refused").stream(), Stream.of(most + ",a=1", "a" + longest))
         .forEach(
             text ->
                 assertThrows(IllegalArgumentException.class, () -> db.kv().guarded(text), text));
@@ -101,7 +101,7 @@ final class VectorsTest extends ClientTestBase {
   void grantsHaveTheirGuards() throws Exception {
     for (Json vector : vectors("guards.json", "grants")) {
       List<String> names =
-          vector.has("locks") ? Fixtures.texts(vector, "locks") : List.of(vector.text("election"));
+          vector.has("locks") ? vector.texts("locks") : List.of(vector.text("election"));
       if (names.size() > 1) {
         continue;
       }
@@ -247,7 +247,7 @@ final class VectorsTest extends ClientTestBase {
 
   private void register(String service, Json instance) {
     List<Health> healths =
-        Fixtures.texts(instance, "health").stream()
+        instance.texts("health").stream()
             .map(text -> Health.valueOf(text.replace("HEALTH_", "")))
             .toList();
     Registration registration =

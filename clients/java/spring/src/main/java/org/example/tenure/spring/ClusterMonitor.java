@@ -76,12 +76,12 @@ final class ClusterMonitor implements SmartLifecycle {
   }
 
   private static State ofCandidate(String election, RuntimeException error) {
-    // Like an outage, a full cluster concerns all instances at once.
-    boolean isFull =
+    // Like an outage, a full or split cluster concerns all instances at once.
+    boolean concernsAll =
         error instanceof RefusedException refusal
-            && List.of("QUOTA", "QUEUE_FULL").contains(refusal.reason());
+            && List.of("QUOTA", "QUEUE_FULL", "TWO_CLUSTERS").contains(refusal.reason());
     return new State(
-        isFull ? "UNKNOWN" : "DOWN",
+        concernsAll ? "UNKNOWN" : "DOWN",
         "cannot stand in election %s: %s".formatted(election, error.getMessage()));
   }
 
