@@ -51,14 +51,6 @@ class Application:
         """Acquire and release in turn, and return the durations."""
         return [await self.complete(self.request()) for _ in range(times)]
 
-    def logged(self, text: str) -> list[str]:
-        """Return the lines of standard error with this text. A library's clients share them."""
-        if isinstance(self.client, LibraryClient):
-            lines = self.client.driver.log.read_text().splitlines()
-        else:
-            lines = [event.text for job in self.client.jobs for event in job.saw("log")]
-        return [line for line in lines if text in line]
-
     async def step(self) -> set[int]:
         """Let one process make more calls, and return the members that they went to."""
         before = len(self.link.calls)

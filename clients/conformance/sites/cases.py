@@ -32,7 +32,7 @@ DEFAULT_TTL = 15
 SILENT_SECONDS = 9
 #: Unix seconds.
 FIRST_SLOT = 1_700_000_000
-SPLIT_WARNING = "the endpoints lead to two clusters"
+SPLIT_ERROR = "the endpoints lead to two clusters"
 
 
 class Stage:
@@ -231,19 +231,27 @@ async def two_clusters(stage: Stage, kind: str) -> str:
     stage.cleanup.callback(stray.close)
     sound = await stage.connect(kind, stage.leader, extra=stray.endpoints)
     await sound.lock(3)
-    require(not sound.logged(SPLIT_WARNING), "false-alarm", "a warning although there is one cluster")
 
     stray.start(0)
     ids = [await cluster_id(cluster) for cluster in (stage.cluster, stray)]
     mixed = await stage.connect(kind, stage.leader, extra=stray.endpoints)
-    holder = await mixed.client.start(Request((mixed.client.name,))).running()
-    await until(lambda: mixed.logged(SPLIT_WARNING), "silent", "no warning about the second cluster")
-    holder.order("finish")
-    await mixed.complete(holder)
+    refused = mixed.request()
 
-    warnings = mixed.logged(SPLIT_WARNING)
-    require(all(one in line for one in ids for line in warnings), "silent", f"{warnings} lacks {ids}")
-    return f"addresses reported: {len(warnings)}"
+    def error() -> str:
+        return " ".join(event.text for event in refused.saw("log", "done"))
+
+    # The command line prints the error, and keeps trying.
+    await until(lambda: SPLIT_ERROR in error() or refused.saw("enter", "done"), "silent", "no error")
+    require(not refused.saw("enter"), "split", "a lock was granted although two clusters serve")
+    parts = [SPLIT_ERROR, stray.endpoints, *ids]
+    require(all(part in error() for part in parts), "silent", f"{error()!r} lacks one of {parts}")
+
+    # The error names the client's own cluster first. Some clients start at a random endpoint.
+    if error().index(ids[1]) < error().index(ids[0]):
+        return "refused at the stray member"
+    stray.close()
+    await mixed.lock(1)
+    return "refused until the stray member stopped"
 
 
 CASES: dict[str, Callable[[Stage, str], Awaitable[str]]] = {
