@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs Kubernetes' API server on three members through a leader failure.
+"""Runs Kubernetes' API server on three members that also grant locks, through failures.
 
     kubernetes-storage.py KUBE_APISERVER TENURED
 
@@ -409,6 +409,14 @@ def check_expiry(watch: Watch, name: str, created: float) -> None:
     say(f"the Event {name} expired after {age:.1f} s, with a TTL of {EVENT_TTL_S} s")
 
 
+def take_lock(members: Members) -> int:
+    """Take a lock and return its token. The first grant under each leader makes the revision jump."""
+    port = members.ports[members.find_leader()]
+    session = post(port, "/v1/sessions/open", {"ttl": 60})["session"]["id"]
+    request = {"locks": [{"name": session}], "session_id": session, "owner_id": "check"}
+    return int(post(port, "/v1/locks/acquire", request)["grants"][0]["token"])
+
+
 def check_leader_failure(members: Members, servers: list[ApiServer]) -> tuple[int, list[Writer]]:
     """Kill the leader under load and check the results. Return its number and the writers."""
     servers[0].call("POST", "/api/v1/namespaces", {"metadata": {"name": "check"}})
@@ -422,11 +430,13 @@ def check_leader_failure(members: Members, servers: list[ApiServer]) -> tuple[in
         load.wait_for_writes()
         first_pages = [server.call("GET", f"{CONFIG_MAPS}?limit={PAGE_SIZE}") for server in servers]
         created_before = create_event(servers[0], "before-failure")
+        take_lock(members)
 
         leader = members.find_leader()
         members.kill(leader)
         say(f"killed the leader {members.names[leader]}")
 
+        take_lock(members)
         load.wait_for_writes()
         # Each API server attaches Events to its latest lease, so a new lease needs the other one.
         created_after = create_event(servers[1], "after-failure")
@@ -490,6 +500,23 @@ def check_same_data(members: Members) -> None:
     say(f"all members have the same {len(states[0][0])} keys and the same hash at revision {revision}")
 
 
+def check_restart(members: Members, server: ApiServer) -> None:
+    """Restart all members, and check that the API server writes and watches after the next jump."""
+    members.close()
+    for number in range(len(members.names)):
+        members.start(number)
+    members.wait()
+
+    wait_until("the API server has reconnected", lambda: server.call_during_failure("GET", LEASE))
+    watch = Watch(server, CONFIG_MAPS)
+    token = take_lock(members)
+    server.call("POST", CONFIG_MAPS, {"metadata": {"name": "restarted"}, "data": {"value": "yes"}})
+
+    revision = revision_of(watch.wait_for("ADDED", "restarted")["object"])
+    require(revision > token > 2**32, f"an object has revision {revision} after the token {token}")
+    say(f"after a restart of all members, the API server continues at revision {revision}")
+
+
 def run(api_server: Path, members: Members) -> None:
     for number in range(len(members.names)):
         members.start(number)
@@ -512,6 +539,7 @@ def run(api_server: Path, members: Members) -> None:
         members.wait()
         check_same_data(members)
         check_objects(uncached, writers)
+        check_restart(members, uncached)
 
 
 def main() -> None:

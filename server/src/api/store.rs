@@ -237,8 +237,10 @@ impl ClientStore {
             return Ok(());
         }
 
-        let text =
-            format!("tenure: a member runs an earlier version without {feature}; upgrade all members first");
+        let text = format!(
+            "tenure: the cluster's feature level is too low for {feature}; upgrade all members first, and remove \
+             --max-feature-level"
+        );
         Err(ErrorKind::Refused.status(Code::FailedPrecondition, text))
     }
 
