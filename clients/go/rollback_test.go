@@ -58,6 +58,25 @@ func TestWatchesFailIfTheRevisionWentBack(t *testing.T) {
 	equal(t, string(next(t, changes).Value), "3")
 }
 
+func TestWatchFailsIfTheRevisionJumpedOverALostOne(t *testing.T) {
+	server := startRevertible(t)
+	db := connect(t, server.endpoint)
+	for range 5 {
+		put(t, db, "other", "")
+	}
+	changes, running := collect(db.KV().Watch(t.Context(), "k", 0))
+	put(t, db, "k", "lost")
+	next(t, changes)
+
+	server.revert(func() {
+		server.kill()
+		server.run("http")
+		must(t, acquire(t, connect(t, server.endpoint).Lock("job")).Release())
+	})
+
+	is(t, next(t, running), tenure.ErrCompacted)
+}
+
 func TestWatchContinuesOnALaggingMember(t *testing.T) {
 	db := connect(t, start(t).endpoint, filterStreams(func(message any) bool {
 		if response, ok := message.(*etcd.WatchResponse); ok && response.GetCreated() {

@@ -32,6 +32,8 @@ type stream[T any] struct {
 	servesGrants bool
 	// request returns the request for each opening.
 	request func() (proto.Message, error)
+	// metadata, if set, returns further keys and values for each opening.
+	metadata func() []string
 	// handle is called for each message. An error ends the stream.
 	handle func(*T) error
 	// probe is set for bidirectional streams without heartbeats. It is called after each idle interval,
@@ -92,6 +94,9 @@ func (s stream[T]) read(ctx context.Context, c *Client, connection *grpc.ClientC
 		return err
 	}
 
+	if s.metadata != nil {
+		ctx = metadata.AppendToOutgoingContext(ctx, s.metadata()...)
+	}
 	// A member without a leader would otherwise keep sending heartbeats about outdated state.
 	ctx, cancel := context.WithCancel(metadata.AppendToOutgoingContext(ctx, "hasleader", "true"))
 	defer cancel()

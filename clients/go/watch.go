@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"iter"
 	"runtime"
+	"strconv"
 	"sync/atomic"
 
 	"google.golang.org/grpc"
@@ -37,6 +38,8 @@ type watch struct {
 	after int64
 	// reached is the greatest revision that the cluster is known to have had.
 	reached int64
+	// reported is the greatest revision in a response. A member that has skipped it ends the reopened watch.
+	reported int64
 	// fragments has the events of a response that is not complete yet.
 	fragments []*etcd.Event
 }
@@ -92,6 +95,7 @@ func (w watch) start(ctx context.Context) *watching {
 	running := &watching{batches: make(chan []*etcd.Event), stop: stop}
 	responses := stream[etcd.WatchResponse]{
 		method: "/etcdserverpb.Watch/Watch", cluster: w.cluster, request: w.request, probe: w.probe,
+		metadata: func() []string { return []string{"tenure-reached", strconv.FormatInt(w.reported, 10)} },
 		handle: func(response *etcd.WatchResponse) error {
 			batch, err := w.take(ctx, response)
 			if len(batch) == 0 {
@@ -127,7 +131,7 @@ func (w *watch) request() (proto.Message, error) {
 // take returns the events of the revisions that a response completes.
 func (w *watch) take(ctx context.Context, response *etcd.WatchResponse) ([]*etcd.Event, error) {
 	revision := response.GetHeader().GetRevision()
-	w.reached = max(w.reached, revision)
+	w.reached, w.reported = max(w.reached, revision), max(w.reported, revision)
 	switch {
 	case response.GetCompactRevision() != 0:
 		return nil, fmt.Errorf("%w: read the keys again", ErrCompacted)

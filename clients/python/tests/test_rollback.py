@@ -29,6 +29,25 @@ def test_watches_fail_if_the_revision_went_back_and_new_ones_work(member):
         assert take(watch).pair.value == b"3"
 
 
+def test_watch_fails_if_the_revision_jumped_over_a_lost_one(member):
+    member.start_empty()
+    with contextlib.closing(Proxy(member.endpoint)) as proxy, Client(proxy.endpoint) as db:
+        for _ in range(5):
+            db.kv.put("other", "")
+        running = db.kv.watch("k")
+        db.kv.put("k", "lost")
+        take(running)
+
+        proxy.hold_requests = "/"
+        member.start_empty()
+        member.kill()
+        member.start()
+        with Client(member.endpoint) as direct, direct.lock("job"):
+            proxy.hold_requests = ()
+            with pytest.raises(Compacted):
+                take(running)
+
+
 def test_observer_reports_another_leader_under_the_same_epoch_and_token(member):
     def start_with_leader(candidate):
         member.start_empty()

@@ -25,6 +25,13 @@ impl Machine {
         &self.skips.ranges
     }
 
+    /// Returns whether a raise has skipped `revision`, which only a lost history can then have had.
+    pub fn has_skipped(&self, Revision(revision): Revision) -> bool {
+        // A joined range contains real revisions.
+        let mut ranges = self.skipped().iter().skip(usize::from(self.skipped().len() == RANGES_MAX));
+        ranges.any(|range| range.after < revision && revision < range.upto)
+    }
+
     /// Returns the revision that lies `changes` changes before the current one.
     pub fn revision_before(&self, changes: i64) -> Revision {
         let mut revision = self.revision().0.saturating_sub(changes);

@@ -10,6 +10,7 @@ use tenure_proto::etcdserverpb::watch_request::RequestUnion;
 use tenure_proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use tenure_state::level::CLOCK_TOKENS;
 use tenure_state::raise::TICKS;
+use tokio_stream::StreamExt;
 
 use super::held_level::move_leader;
 use super::support::{TIMEOUT, call, header, write_key};
@@ -117,6 +118,39 @@ async fn jump_keeps_history_and_watches() {
     }
     assert_eq!(revisions, [2, token + 1]);
     assert!(is_readable(&server, 1));
+}
+
+#[tokio::test]
+async fn watch_ends_only_if_it_has_reached_a_skipped_revision() {
+    let server = Server::start();
+    let watch = async |reached: i64| {
+        let create = WatchCreateRequest { key: "key".into(), start_revision: 50, ..Default::default() };
+        let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        let mut request = tonic::Request::new(tokio_stream::once(request));
+        request.metadata_mut().insert("tenure-reached", reached.into());
+        WatchClient::connect(server.endpoint()).await.unwrap().watch(request).await.unwrap().into_inner()
+    };
+
+    // Revision 2 opens the session, so the jump starts there.
+    let mut watches = vec![watch(0).await, watch(2).await, watch(3).await];
+    for watch in &mut watches {
+        assert!(watch.message().await.unwrap().unwrap().created);
+    }
+    let token = lock(&server);
+    for reached in [0, 2, 3, token - 2, token - 1] {
+        watches.push(watch(reached).await);
+    }
+    write_key(&server);
+
+    let mut results = Vec::new();
+    for watch in watches {
+        let mut responses =
+            watch.filter(|response| !response.as_ref().is_ok_and(|response| response.created));
+        let response = tokio::time::timeout(TIMEOUT, responses.next()).await.unwrap().unwrap();
+        results.push(response.map(|response| response.events.len()).map_err(|status| status.code()));
+    }
+    let (event, ended) = (Ok(1), Err(tonic::Code::OutOfRange));
+    assert_eq!(results, [event, event, ended, event, event, ended, ended, event]);
 }
 
 #[test]

@@ -22,13 +22,22 @@ pub struct Patience {
     is_candidate: bool,
     /// The refusal that was printed last. The inner `None` stands for an outage, whose message varies.
     reported: Option<Option<String>>,
+    /// When a wait last ended at another cluster.
+    met_other_cluster: Option<Instant>,
 }
 
 impl Patience {
     /// Tries for `ttl`, so that wrong endpoints are still reported, and without a limit once a session
     /// has been opened. Only a candidate outlasts a missing permission, because the cluster reports that.
     pub fn new(ttl: Duration) -> Patience {
-        Patience { ttl, is_limited: true, started: Instant::now(), is_candidate: false, reported: None }
+        Patience {
+            ttl,
+            is_limited: true,
+            started: Instant::now(),
+            is_candidate: false,
+            reported: None,
+            met_other_cluster: None,
+        }
     }
 
     pub fn of_candidate(ttl: Duration) -> Patience {
@@ -62,6 +71,15 @@ impl Patience {
         let has_lapsed = matches!(error, Error::Lost(_));
         if session.check().is_err() || !(has_lapsed || self.outlasts(&error)) {
             return Err(error);
+        }
+
+        // A client that follows the other cluster gets this error only once. If it does not, only a
+        // restart helps.
+        if error.reason() == tenure_client::CLUSTER_CHANGED {
+            let previous = self.met_other_cluster.replace(Instant::now());
+            if previous.is_some_and(|time| time.elapsed() < 5 * REFUSAL_PAUSE) {
+                return Err(error);
+            }
         }
 
         self.is_limited = !self.is_candidate && is_denied(&error);

@@ -63,7 +63,7 @@ fn commands_are_not_run_while_two_clusters_serve() {
 
 #[test]
 #[ignore = "takes too long for the default run"]
-fn commands_report_a_recreated_server_until_it_is_ahead() {
+fn commands_end_at_a_recreated_server_or_report_it_until_it_is_ahead() {
     let mut single = Single::start(&[]);
     let dir = tempfile::tempdir().unwrap();
     let (template, rendered) = (dir.path().join("template"), dir.path().join("rendered"));
@@ -97,6 +97,7 @@ fn commands_report_a_recreated_server_until_it_is_ahead() {
         logged.wait_for(ADVICE);
     }
     assert_eq!(holders.map(|holder| holder.running.wait_exit_code()), [76, 76]);
+    assert_eq!(waiters.map(|waiter| waiter.running.wait_exit_code()), [77, 77]);
     assert_eq!(watch.running.wait_exit_code(), 1);
     assert!(is_rendered("old"));
 
@@ -104,7 +105,6 @@ fn commands_report_a_recreated_server_until_it_is_ahead() {
     for _ in 0..50 {
         single.ok("put key new");
     }
-    waiters.iter().for_each(|waiter| waiter.wait_for("started"));
     until("the instance is registered again", || single.run("show web").status.success());
     until("the new value is rendered", || is_rendered("new"));
 }

@@ -91,6 +91,7 @@ impl IntoFuture for WatchBuilder {
                 logins: 0,
                 creations: 0,
                 missing_revision: None,
+                reported_revision: 0,
                 progress: Progress::new(),
             };
 
@@ -137,6 +138,8 @@ pub struct Watch {
     creations: u64,
     /// A revision that the watch has passed, but that its member lacked when it accepted the watch.
     missing_revision: Option<i64>,
+    /// The highest revision in a response. A member that has skipped it ends the reopened watch.
+    reported_revision: i64,
     progress: Progress,
 }
 
@@ -320,6 +323,7 @@ impl Watch {
                 // With `hasleader`, a member that loses its leader ends the stream.
                 let mut request = Request::new(stream::iter([create]).chain(progress));
                 request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
+                request.metadata_mut().insert("tenure-reached", self.reported_revision.into());
                 let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
                 async move { client.watch(request).await }
             })
@@ -365,6 +369,7 @@ impl Watch {
         }
 
         let revision = response.header.map_or(0, |header| header.revision);
+        self.reported_revision = self.reported_revision.max(revision);
         self.backoff = Backoff::default();
         if response.created {
             self.logins = 0;

@@ -34,6 +34,22 @@ async fn watches_fail_if_the_revision_went_back_and_new_ones_work() {
 }
 
 #[tokio::test]
+async fn jump_over_a_lost_revision_ends_a_watch_but_not_one_for_a_future_revision() {
+    let mut cluster = Cluster::revertible();
+    let client = cluster.client();
+    let revision = advance(&client, 5).await;
+    let mut running = client.watch("k").await.unwrap();
+
+    cluster.revert_with_jumps();
+    let _locked = cluster.client().lock("job").acquire().await.unwrap();
+    let written = client.kv().put("k", "v").await.unwrap();
+    assert_eq!(with_timeout(running.next()).await.unwrap_err(), Error::Compacted { at: 0 });
+
+    let mut future = client.watch("k").from(revision + 100).await.unwrap();
+    assert_eq!(with_timeout(future.next()).await.unwrap().revision, written);
+}
+
+#[tokio::test]
 async fn watch_waits_for_a_future_revision() {
     let cluster = Cluster::single();
     let client = cluster.client();

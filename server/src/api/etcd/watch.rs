@@ -13,7 +13,7 @@ use serde_json::json;
 use tenure_grpc::etcdserverpb::watch_server::Watch;
 use tenure_proto::etcdserverpb::watch_request::RequestUnion;
 use tenure_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
-use tenure_state::{CreateError, Delivery, Fatal, Revision, WatchId, WatchSpec};
+use tenure_state::{CreateError, Delivery, Fatal, Refusal, Revision, WatchId, WatchSpec};
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::api::header::Headers;
@@ -56,7 +56,9 @@ impl Watch for WatchService {
         let author =
             authentication::author(&request).unwrap_or_else(|_| authentication::invalid_token_author());
         let audit = request.extensions().get().cloned();
+        let reached = request.metadata().get("tenure-reached").and_then(|value| value.to_str().ok());
         let state = StreamState {
+            reached: reached.and_then(|text| text.parse().ok()).map(Revision),
             wants_heartbeats: request.metadata().contains_key("tenure-heartbeat"),
             requests: Some(request.into_inner()),
             stream: self.watches.open(Some(author)),
@@ -71,6 +73,7 @@ impl Watch for WatchService {
         let responses = stream::unfold(Some(state), |state| async move {
             let mut state = state?;
             let response = state.next().await?;
+            let response = state.check_history().and(response);
             let next_state = response.is_ok().then_some(state);
             Some((response, next_state))
         });
@@ -82,6 +85,8 @@ impl Watch for WatchService {
 struct StreamState {
     /// For clients that can send neither pings nor progress requests, as over HTTP/1.
     wants_heartbeats: bool,
+    /// A revision that the client has got from this cluster, until this member has reached it.
+    reached: Option<Revision>,
     /// `None` once the client has closed its side. It may still read responses.
     requests: Option<Streaming<WatchRequest>>,
     stream: WatchStream,
@@ -135,6 +140,18 @@ impl StreamState {
                 }
             }
         }
+    }
+
+    /// Fails if the cluster has lost the revision that the client has reached, and has jumped over it.
+    fn check_history(&mut self) -> Result<(), Status> {
+        let Some(reached) = self.reached else { return Ok(()) };
+        let machine = self.view.machine();
+        if machine.has_skipped(reached) {
+            return Err(status::from_refusal(&Refusal::Compacted));
+        }
+
+        self.reached.take_if(|_| reached <= machine.revision());
+        Ok(())
     }
 
     /// Handles one request. Returns the response if there is an immediate one.

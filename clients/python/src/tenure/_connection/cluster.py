@@ -243,23 +243,34 @@ class Cluster:
 
     @contextlib.asynccontextmanager
     async def stream(
-        self, path: str, request: Message, silence: float = _SILENCE_MAX, is_idle: IdleCheck | None = None
+        self,
+        path: str,
+        request: Message,
+        silence: float = _SILENCE_MAX,
+        is_idle: IdleCheck | None = None,
+        headers: Callable[[], str] = str,
     ) -> AsyncIterator[AsyncIterator[Message]]:
         """Provide the messages of a stream that is reopened whenever it breaks.
 
         An empty message follows each break and each opening. `request` may be changed for the next
-        opening. A stream that is quiet for `silence` seconds is reopened, unless `is_idle` returns true.
+        opening, and `headers` adds lines to each. A stream that is quiet for `silence` seconds is reopened,
+        unless `is_idle` returns true.
         Raise `ClusterChanged` when the timeline ends, or if all members are foreign. Raise `Untrusted` only
         if the client has never reached the cluster, as a stream must outlast a change of certificates.
         """
-        messages = self._messages(path, request, silence, is_idle)
+        messages = self._messages(path, request, silence, is_idle, headers)
         try:
             yield messages
         finally:
             await messages.aclose()
 
     async def _messages(
-        self, path: str, request: Message, silence: float, is_idle: IdleCheck | None
+        self,
+        path: str,
+        request: Message,
+        silence: float,
+        is_idle: IdleCheck | None,
+        headers: Callable[[], str],
     ) -> AsyncGenerator[Message, None]:
         backoff = Backoff()
         timeline = self.pin.timeline
@@ -272,7 +283,9 @@ class Cluster:
             try:
                 with contextlib.ExitStack() as cleanup:
                     with self.silence.watch(member):
-                        connection = await self._open_stream(member, timeline, path, request, cleanup)
+                        connection = await self._open_stream(
+                            member, timeline, path, request, headers(), cleanup
+                        )
                     self._on_contact(True)
                     yield {}
 
@@ -299,7 +312,13 @@ class Cluster:
         raise Closed
 
     async def _open_stream(
-        self, member: Pool, timeline: Timeline, path: str, request: Message, cleanup: contextlib.ExitStack
+        self,
+        member: Pool,
+        timeline: Timeline,
+        path: str,
+        request: Message,
+        headers: str,
+        cleanup: contextlib.ExitStack,
     ) -> Connection:
         token = await self._authenticate(member, timeline, ATTEMPT_TIMEOUT)
         cleanup.enter_context(self._attempt(member, timeline, token))
@@ -311,7 +330,9 @@ class Cluster:
         member.streams.add(connection)
 
         connection.patience = ATTEMPT_TIMEOUT
-        status = await connection.send(encode(member, timeline, path, request, token, _STREAM_HEADERS))
+        status = await connection.send(
+            encode(member, timeline, path, request, token, _STREAM_HEADERS + headers)
+        )
         self.silence.on_response(member)
         if status != 200:
             self._decode(timeline, status, connection.headers, await connection.read_all())

@@ -289,12 +289,18 @@ async def _watch_timeline(keys: Message, after: int, cluster: Cluster, sink: Sin
     create = {**keys, "start_revision": (after or reached) + 1, "progress_notify": True}
     sink.started.set("started")
     has_heartbeats = False
+    # The greatest revision in a response. A member that has skipped it ends the reopened watch.
+    reported = 0
+
+    def headers() -> str:
+        return f"Grpc-Metadata-Tenure-Reached: {reported}\r\n"
 
     async def is_idle() -> bool:
         # Without heartbeats, as with etcd, silence is normal as long as the member responds.
         return not has_heartbeats and bool(await cluster.once(*read, ATTEMPT_TIMEOUT))
 
-    async with cluster.stream("/v3/watch", {"create_request": create}, _WATCH_SILENCE, is_idle) as messages:
+    request = {"create_request": create}
+    async with cluster.stream("/v3/watch", request, _WATCH_SILENCE, is_idle, headers) as messages:
         async for message in messages:
             if message.get("compact_revision"):
                 raise Compacted("the changes since then were compacted; read the keys again")
@@ -316,7 +322,7 @@ async def _watch_timeline(keys: Message, after: int, cluster: Cluster, sink: Sin
                 # Progress keeps an idle watch ahead of compactions.
                 create["start_revision"] = max(create["start_revision"], revision + 1)
                 has_heartbeats |= int(message.get("watch_id", 0)) == -1
-            reached = max(reached, revision)
+            reached, reported = max(reached, revision), max(reported, revision)
 
 
 def encode(text: object) -> str:
