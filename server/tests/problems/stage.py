@@ -121,11 +121,11 @@ class Stage:
         self.members.env = self.environment | {"FAKETIME_TIMESTAMP_FILE": str(self.home / f"clock{number}")}
         self.members.start(
             number,
+            "--compact-when-full=false",
             listen_client_urls=f"{url(self.members.ports[number])},https://127.0.0.1:{free_ports(1)[0]}",
             cert_file=self.home / "member.crt",
             key_file=self.home / "member.key",
             quota_backend_bytes=4 * MIB,
-            compact_when_full="false",
             **self.flags,
         )
 
