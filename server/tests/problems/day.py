@@ -31,7 +31,7 @@ STAGED_ELSEWHERE = {
     "unreclaimed-space",
 }
 #: The feature level of the earlier release, which cannot return once the cluster has passed it.
-EARLIER_LEVEL = 8
+EARLIER_LEVEL = 9
 HOSTS = [f"host-{number}" for number in range(5)]
 SERVICES = [f"app-{number}" for number in range(20)]
 
