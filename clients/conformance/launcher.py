@@ -116,8 +116,9 @@ class Members:
             command += ["--" + setting.replace("_", "-"), str(value)]
 
         env = dict(os.environ if self.env is None else self.env)
+        # Earlier releases would refuse these as flags.
+        env.setdefault("TENURE_RECOVERY_WAIT", "0s")
         if len(self.names) == 1:
-            # Earlier releases would refuse the flag.
             env["TENURE_INITIAL_PEER_WAIT"] = "0s"
 
         self.home.mkdir(exist_ok=True)

@@ -1,5 +1,5 @@
-# Saves the data of the stopped member tenure-0 as survivor.db on the claim `backups`, and describes
-# the file; see docs/recovery.md.
+# Saves the data of the stopped member tenure-0 as survivor.db on the claim `backups`; see
+# docs/recovery.md.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -16,12 +16,12 @@ spec:
     fsGroupChangePolicy: OnRootMismatch
     seccompProfile:
       type: RuntimeDefault
-  initContainers:
+  containers:
     - name: save
       image: registry.example.org/tenure
       command: ["/usr/local/bin/tenure", "snapshot", "save", "/backups/survivor.db"]
       args: ["--data-dir=/var/lib/tenure/data"]
-      securityContext: &restricted
+      securityContext:
         allowPrivilegeEscalation: false
         capabilities:
           drop: ["ALL"]
@@ -29,13 +29,6 @@ spec:
         - {name: data, mountPath: /var/lib/tenure}
         - {name: backups, mountPath: /backups}
         - {name: scratch, mountPath: /tmp}
-  containers:
-    - name: status
-      image: registry.example.org/tenure
-      command: ["/usr/local/bin/tenure", "snapshot", "status", "/backups/survivor.db"]
-      securityContext: *restricted
-      volumeMounts:
-        - {name: backups, mountPath: /backups, readOnly: true}
   volumes:
     - name: data
       persistentVolumeClaim:

@@ -311,12 +311,8 @@ def wait_turns(cluster: Cluster, holders: list[Holder]) -> None:
         wait_for(f"a grant for {holder.name}", lambda: holder.name in dict(grants(cluster, holder.kind, since)), 60)
 
 
-def recover(trial: Trial, backup: Path, first: Program) -> float:
-    """Destroys the members' data, follows docs/recovery.md, and returns the seconds until PostgreSQL writes again."""
-    cluster = trial.cluster
-    (cluster.directory / "keep").touch()
-    trial.pass_time(2)
-    destroyed = time.monotonic()
+def lose_and_restore(cluster: Cluster, backup: Path, first: Program) -> None:
+    """Destroys the members' data, and follows docs/recovery.md up to their start."""
     for member in cluster.members:
         member.signal(signal.SIGKILL)
     for member in cluster.members:
@@ -327,6 +323,15 @@ def recover(trial: Trial, backup: Path, first: Program) -> float:
                    capture_output=True, check=True)
     for member in sorted(cluster.members, key=lambda member: member is not first):
         member.start()
+
+
+def recover(trial: Trial, backup: Path, first: Program) -> float:
+    """Restores a backup, and returns the seconds until PostgreSQL writes again."""
+    cluster = trial.cluster
+    (cluster.directory / "keep").touch()
+    trial.pass_time(2)
+    destroyed = time.monotonic()
+    lose_and_restore(cluster, backup, first)
     cluster.wait_members()
     trial.written_by(cluster.nodes, time.monotonic())
     took = time.monotonic() - destroyed
@@ -386,9 +391,57 @@ def restore(trial: Trial) -> str:
     return f"written again after {took[0]:.1f} and {took[1]:.1f} s; {len(tokens)} grants, tokens {min(tokens)} to {max(tokens)}"
 
 
-SCENARIOS = [bootstrap, switchover, kill, pause, outage, failsafe, rolling, both, restore]
+def outdate_and_restore(trial: Trial, failovers: int) -> list[Program]:
+    """Saves a backup, stops the primary this often, and restores the backup. Returns the stopped nodes."""
+    cluster, backup = trial.cluster, trial.cluster.directory / "backup.db"
+    cluster.tenure("snapshot", "save", str(backup))
+
+    stopped = []
+    for _ in range(failovers):
+        stopped.append(cluster.primary())
+        stopped[-1].signal(signal.SIGTERM)
+        stopped[-1].wait()
+        trial.written_by([node for node in cluster.nodes if node not in stopped], time.monotonic())
+        # The next synchronous standby is chosen meanwhile.
+        trial.pass_time(10)
+
+    lose_and_restore(cluster, backup, cluster.members[0])
+    return stopped
+
+
+def outdated(trial: Trial) -> str:
+    """Without `synchronous_mode`, the primary in a restored backup lacks rows, and is not promoted."""
+    cluster = trial.cluster
+    cluster.patronictl("edit-config", "--force", "--set", "synchronous_mode=false")
+    wait_for("no synchronous standby", lambda: ("sync_standby", "streaming") not in cluster.roles().values(), 30)
+
+    [former] = outdate_and_restore(trial, 1)
+    former.start()
+    cluster.wait_members()
+    trial.written_by(cluster.nodes, time.monotonic())
+
+    cluster.patronictl("edit-config", "--force", "--set", "synchronous_mode=true")
+    cluster.wait_whole()
+    return f"{cluster.primary().name} is promoted, and not {former.name}"
+
+
+def outdated_sync(trial: Trial) -> str:
+    """Both nodes in the key `sync` of a restored backup lack rows. Follows docs/patroni.md."""
+    cluster = trial.cluster
+    stopped = outdate_and_restore(trial, 2)
+    cluster.wait_members()
+    cluster.tenure("del", "/service/demo/sync")
+    trial.written_by(cluster.nodes, time.monotonic())
+
+    for node in stopped:
+        node.start()
+    cluster.wait_whole()
+    return f"{cluster.primary().name} is promoted"
+
+
+SCENARIOS = [bootstrap, switchover, kill, pause, outage, failsafe, rolling, both, restore, outdated, outdated_sync]
 # Scenarios in which a demotion is expected. A switchover is a requested demotion.
-MAY_DEMOTE = {switchover, outage, restore}
+MAY_DEMOTE = {switchover, outage, restore, outdated, outdated_sync}
 
 
 def run_round(options, number, chosen, new_cluster=Cluster, new_trial=Trial):

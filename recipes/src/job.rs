@@ -11,7 +11,7 @@ mod retire;
 mod slot;
 
 pub use calls::{Latest, Start, check, finish, inspect, note_skip, start};
-pub use period::Zone;
+pub use period::{Zone, format_time};
 pub use record::{JITTER_DIVISOR, Record, RunState};
 pub use retire::retire;
 pub use slot::{Claim, Runner, Slot};

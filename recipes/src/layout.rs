@@ -52,6 +52,19 @@ impl InternalKey {
         })
     }
 
+    /// Returns whether the key's lease is a session, or a plain lease that serves as one.
+    pub fn is_on_session(&self) -> bool {
+        matches!(
+            self,
+            InternalKey::Session
+                | InternalKey::Lock(_, LockKey::Holder { .. } | LockKey::Queued { .. } | LockKey::Broken(_))
+                | InternalKey::Election(
+                    _,
+                    ElectionKey::Leader(_) | ElectionKey::Candidate { .. } | ElectionKey::Deposed
+                )
+        )
+    }
+
     /// Returns whether this is a holder key, whose creation revision is a fencing token.
     pub fn is_holder(&self) -> bool {
         matches!(

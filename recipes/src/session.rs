@@ -386,7 +386,7 @@ pub fn from_hex(segment: &str) -> Option<i64> {
     u64::from_str_radix(segment, 16).ok().map(u64::cast_signed)
 }
 
-pub(crate) fn session_key(root: &Root, session: i64) -> Vec<u8> {
+pub fn session_key(root: &Root, session: i64) -> Vec<u8> {
     root.key(&["session", &hex(session)])
 }
 

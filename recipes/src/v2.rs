@@ -22,7 +22,7 @@ pub use node::{Action, Event, Node, format_time};
 pub use path::Path;
 pub use read::get;
 pub use wait::Watcher;
-pub use write::{Condition, Write, expire, write};
+pub use write::{Condition, Write, expire, expiry, write};
 
 use crate::Failure;
 

@@ -255,14 +255,14 @@ class Deployment(Cluster):
         (self.home / "backup.db").unlink(missing_ok=True)
         await self.operate("snapshot", "save", "backup.db")
 
-    async def restore_backup(self) -> None:
-        """Lose all members, and follow "Restore a backup" in docs/recovery.md."""
+    async def restore_backup(self, ttl: int) -> None:
+        """Lose all members, and follow "Restore a backup" in docs/recovery.md. Holders have this TTL."""
         for member in list(self.processes):
             self.kill(member)
             shutil.rmtree(self.home / self.names[member])
 
         await self.operate("snapshot", "restore", "backup.db", f"--data-dir={self.names[0]}")
-        self.start(0)
+        self.start(0, f"--recovery-wait={ttl}s")
         # The empty members would found a cluster of their own if they could not reach this one.
         async for _ in attempts("unavailable", "the restored member does not respond"):
             if await call_once(self.ports[0], "/v3/maintenance/status", {}):

@@ -77,9 +77,8 @@ class Liveness:
     async def restore(self, episode: Episode) -> None:
         """A restore undoes a handover. Its holders stop, and the same clients acquire again."""
         cluster = self.cluster
-        holders, waiters = await self.line_up(
-            episode, min(6 * episode.attempt, 30), list(range(len(cluster.ports)))
-        )
+        ttl = min(6 * episode.attempt, 30)
+        holders, waiters = await self.line_up(episode, ttl, list(range(len(cluster.ports))))
         before = await cluster.call("/v3/maintenance/status")
 
         async with cluster.under_pressure():
@@ -90,7 +89,7 @@ class Liveness:
                 await waiter.running()
 
             episode.history.note("fault", "all members are lost")
-            await cluster.restore_backup()
+            await cluster.restore_backup(ttl)
             episode.history.note("heal", "the backup is restored")
             for waiter in waiters:
                 await waiter.reaches("lost", rule="never-told")

@@ -10,6 +10,7 @@ from .waiting import attempts
 
 #: Revisions that the survivor misses: more than expiries and retries add before its first grant.
 LAG = 100
+TTL = 6
 
 
 async def hold_eventually(client: Client, request: Request) -> Job:
@@ -34,7 +35,7 @@ async def forced_recovery(episode: Episode) -> None:
     """Tokens keep growing, and holders of grants that the survivor never saw stop."""
     cluster = episode.cluster
     for kind in episode.setup.commands:
-        await episode.client(kind, ttl=6)
+        await episode.client(kind, ttl=TTL)
     await take_turns(episode)
 
     survivor = (await cluster.leader() + 1) % len(MEMBERS)
@@ -50,7 +51,7 @@ async def forced_recovery(episode: Episode) -> None:
     for member in list(cluster.processes):
         cluster.kill(member)
     episode.history.note("fault", f"member {survivor} restarts with --force-new-cluster")
-    cluster.start(survivor, "--force-new-cluster")
+    cluster.start(survivor, "--force-new-cluster", f"--recovery-wait={TTL}s")
     await cluster.serving(survivor)
 
     await take_turns(episode)

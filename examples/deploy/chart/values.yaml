@@ -84,5 +84,5 @@ restore:
   # A backup on `backup.claim` to restore onto the first member's volume. No member runs while this
   # is set. Follow docs/recovery.md.
   file: ""
-  # The ID of a lost cluster, whose members must stop if they return. Quote it.
+  # The ID of a lost cluster other than the backup's, whose members must stop if they return. Quote it.
   replaces: ""

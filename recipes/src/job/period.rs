@@ -73,6 +73,6 @@ impl Zone {
 }
 
 /// Formats a time as in RFC 3339, or as a number if it is out of range.
-pub(super) fn format_time(unix_s: i64) -> String {
+pub fn format_time(unix_s: i64) -> String {
     Timestamp::from_second(unix_s).map_or_else(|_| unix_s.to_string(), |time| time.to_string())
 }

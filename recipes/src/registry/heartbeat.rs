@@ -239,7 +239,10 @@ impl<P: Primitives> Registry<P> {
             // The instance was on a session, and an ended session cannot be revived.
             return Ok(Attempt::Done(not_registered()));
         };
-        let Some(ttl_s) = renewed_ttl_s else { return Ok(Attempt::Retry) };
+        let Some(ttl_s) = renewed_ttl_s else {
+            // A recovery ends the session, but keeps the `alive` key for a while.
+            return Ok(if stored.has_own_lease() { Attempt::Retry } else { Attempt::Done(not_registered()) });
+        };
 
         if record.lost || record.silent {
             record.lost = false;

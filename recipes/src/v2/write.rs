@@ -281,10 +281,25 @@ type Committed = Option<(Option<Stored>, i64)>;
 /// Removes a node with its descendants and their timers, under the conditions of `step`.
 async fn remove(
     store: &impl Primitives,
-    mut step: Step,
+    step: Step,
     path: &Path,
     action: Action,
 ) -> Result<Committed, Failure> {
+    let timers = RangeRequest {
+        key: path.key(TIMERS).into(),
+        range_end: path.end(TIMERS).into(),
+        limit: REVOCATIONS_MAX,
+        ..RangeRequest::default()
+    };
+    commit(store, removal(step, path, action), path, timers, NO_LEASE).await
+}
+
+/// Returns the transaction that removes a node as expired, whatever the state of its timer.
+pub fn expiry(path: &Path) -> TxnRequest {
+    removal(Step::default(), path, Action::Expire)
+}
+
+fn removal(mut step: Step, path: &Path, action: Action) -> TxnRequest {
     let removal =
         serde_json::to_vec(&Removal { action, path: path.clone() }).expect("a removal is valid JSON");
     step.put_bytes(REMOVAL, removal, NO_LEASE);
@@ -298,14 +313,7 @@ async fn remove(
         };
         txn.success.push(RequestOp { request: Some(Request::RequestDeleteRange(delete)) });
     }
-
-    let timers = RangeRequest {
-        key: path.key(TIMERS).into(),
-        range_end: path.end(TIMERS).into(),
-        limit: REVOCATIONS_MAX,
-        ..RangeRequest::default()
-    };
-    commit(store, txn, path, timers, NO_LEASE).await
+    txn
 }
 
 /// Runs a change of `path`, then revokes the leases that `timers` had before it, except `kept_lease`.

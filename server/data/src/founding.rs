@@ -220,10 +220,11 @@ impl Candidate {
                 is_expected.then_some(Decision::Join(cluster.id))
             }
             Data::Restored { fingerprint, .. } => {
-                let timeline = cluster.timeline().filter(|timeline| timeline.fingerprint == *fingerprint)?;
+                let timeline = cluster.timeline()?;
+                let has_same_data = timeline.fingerprint ^ timeline.session_ttl_max_s == *fingerprint;
                 // A member that was added later cannot start from the first state.
                 let is_first_member = timeline.members.iter().any(|node| node.id == member);
-                let is_expected = is_first_member && !cluster.has_seen(member, None);
+                let is_expected = has_same_data && is_first_member && !cluster.has_seen(member, None);
                 is_expected.then(|| Decision::Adopt(timeline.clone()))
             }
             Data::Forced { .. } => None,
@@ -434,8 +435,8 @@ impl fmt::Display for Wait {
             Wait::OtherData { address, ours, theirs } => write!(
                 f,
                 "the members were recovered from different data: this one has {ours}, and the one at {address} \
-                 has {theirs}; keep the data on one member, and restart the others with an empty data \
-                 directory and without --force-new-cluster (after `tenure member add` if the first one is forced)"
+                 has {theirs}; keep the newest data (of survivors, by term and then index) on one member, and \
+                 restart the others with an empty data directory and without --force-new-cluster (after `tenure member add` if the first one is forced)"
             ),
             Wait::OtherMembers { address, ours, theirs } => write!(
                 f,

@@ -9,12 +9,14 @@
 //! Its first state has no log entry of its own and no new kind of key, so it needs no feature level,
 //! and earlier versions can run on the result.
 
+mod holders;
 mod seed;
 mod succession;
 mod timeline;
 
+pub use holders::{HOLDER_TTL_MAX_S, Holders};
 pub use seed::{Flags, Seed, Source, write_seed_file};
-pub use succession::{replaced_clusters, replaces};
+pub use succession::replaces;
 pub use timeline::{begin, copy_timeline, resume, stored_timeline};
 
 use std::io;

@@ -1,4 +1,4 @@
-//! Restores a backup into a data directory, offline. Keys, their revisions and leases are kept. The
+//! Restores a backup into a data directory, offline. Keys and their revisions are kept. The
 //! result is a seed, from which the server founds a new cluster: see [`crate::recovery`].
 //!
 //! Until then, the directory has the backup's cluster id. Nothing here may depend on the time, because
@@ -15,14 +15,15 @@ use tenure_disk::backup::Item;
 use tenure_disk::store::{InstallError, Installer, OpenError, Store, StoreOptions};
 use tenure_disk::wal::{self, LogId, Wal, WalOptions, Workers};
 use tenure_disk::{Disk, Files};
-use tenure_proto::internal::{Applied, Freshness, Node, StoredLease, StoredSeed};
+use tenure_proto::internal::{Applied, Freshness, Node, ReplacedCluster, StoredLease, StoredSeed};
 use tenure_state::{raise, stored};
 
 use crate::backup::{self, VerifiedBackup};
 use crate::bootstrap::Bootstrap;
 use crate::data_dir::{self, DataDir, Identity, Marker};
 use crate::ids::ClusterId;
-use crate::{first_state, load, recovery};
+use crate::recovery::{self, Holders};
+use crate::{first_state, load};
 
 /// Position of the restored state in the new cluster's log. It comes after the entry with which an
 /// empty cluster is founded, so that the two cannot be confused.
@@ -42,14 +43,16 @@ pub struct Plan {
     /// Marks everything before the new revision as compacted, so that clients that know the old
     /// cluster do not wait for events that never come.
     pub mark_compacted: bool,
-    /// The backup's cluster, if the operator has declared it lost. Its members stop when they reach the
-    /// new one.
+    /// A cluster that the operator has declared lost. Its members stop when they reach the new one.
     pub replaces: Option<ClusterId>,
+    /// The backup's cluster is not lost, even if the new one has its peer URLs.
+    pub is_rehearsal: bool,
 }
 
 /// Result of a restore.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct Restored {
+    pub holders: Holders,
     /// Limits of this restore that the operator has to know.
     pub warnings: Vec<&'static str>,
 }
@@ -71,11 +74,6 @@ pub enum Error {
     #[error("cannot write the log in {}: {source}; check the disk and its free space", dir.display())]
     WriteLog { dir: PathBuf, source: std::io::Error },
     #[error(
-        "--replaces names cluster {named}, but the backup is from cluster {found}; check the file, and pass the \
-         hexadecimal ID that `tenure snapshot status` shows"
-    )]
-    OtherCluster { named: ClusterId, found: ClusterId },
-    #[error(
         "--bump-revision={bump} added to revision {revision} exceeds the maximum revision; choose a smaller value"
     )]
     BumpTooLarge { bump: i64, revision: i64 },
@@ -86,12 +84,7 @@ pub enum Error {
 /// The plan is validated before anything is written. After a later failure, the directory stays
 /// marked as unfinished, so that no member can start from it.
 pub fn restore(plan: &Plan, verified: &VerifiedBackup, input: impl Read) -> Result<Restored, Error> {
-    let found = ClusterId(verified.head.cluster);
-    if let Some(named) = plan.replaces.filter(|named| *named != found) {
-        return Err(Error::OtherCluster { named, found });
-    }
-
-    let identity = plan.bootstrap.founder_identity(found);
+    let identity = plan.bootstrap.founder_identity(ClusterId(verified.head.cluster));
     let applied = initial_applied(plan, verified, &identity)?;
     if let Some(wal_dir) = &plan.wal_dir {
         data_dir::check_empty(wal_dir)?;
@@ -101,6 +94,7 @@ pub fn restore(plan: &Plan, verified: &VerifiedBackup, input: impl Read) -> Resu
     let data_dir = DataDir::for_restore(&*disk, &plan.data_dir)?;
     let store = Store::open(&data_dir.state_dir(), StoreOptions::default())?;
     copy_state(store.begin_install()?, verified, input, &applied)?;
+    let holders = Holders::read(&verified.machine, &store);
     drop(store);
 
     let log_dir = plan.wal_dir.clone().unwrap_or_else(|| data_dir.log_dir());
@@ -112,7 +106,7 @@ pub fn restore(plan: &Plan, verified: &VerifiedBackup, input: impl Read) -> Resu
     let raises_at_first_start = plan.bump.is_none();
     data_dir.set_marker(&*disk, Marker::Restored, raises_at_first_start)?;
     data_dir.finish_restore(&*disk)?;
-    Ok(Restored { warnings: warnings(plan, verified) })
+    Ok(Restored { holders, warnings: warnings(plan, verified) })
 }
 
 fn warnings(plan: &Plan, verified: &VerifiedBackup) -> Vec<&'static str> {
@@ -178,14 +172,24 @@ fn describe_seed(plan: &Plan, verified: &VerifiedBackup) -> StoredSeed {
         source += &format!(", with --bump-revision={bump}");
     }
 
-    let members = machine.members().iter().map(|member| member.id);
-    let replaced = plan.replaces.map(|cluster| recovery::replaced_clusters(cluster, members, &head.replaced));
+    let members = machine.members().iter().map(|member| member.id).collect();
+    let latest = ReplacedCluster { cluster: head.cluster, members, has_other_members: true };
+    let lineage: Vec<_> = std::iter::once(latest).chain(head.replaced.iter().cloned()).collect();
+    let replaced = match plan.replaces {
+        Some(ClusterId(cluster)) if cluster == head.cluster => lineage.clone(),
+        Some(ClusterId(cluster)) => {
+            vec![ReplacedCluster { cluster, members: Vec::new(), has_other_members: true }]
+        }
+        None => Vec::new(),
+    };
+
     StoredSeed {
         has_members: plan.has_members,
         former_members: machine.members().iter().map(node).collect(),
         source,
         source_cluster: head.cluster,
-        replaced: replaced.unwrap_or_default(),
+        replaced,
+        replaced_in_place: if plan.is_rehearsal { Vec::new() } else { lineage },
         is_initial,
     }
 }
@@ -222,7 +226,7 @@ fn copy_state(
 }
 
 /// Converts a backup's metadata value for the new cluster, or returns `None` to drop the key.
-/// Leases restart with their full TTL, because renewals after the backup are unknown.
+/// Leases that outlast the first start get their full TTL, because later renewals are unknown.
 fn restored_meta_value(key: &[u8], value: Bytes) -> Result<Option<Bytes>, backup::Error> {
     match key {
         // The old cluster's members, alarms, proposal ids and restore marker do not carry over.

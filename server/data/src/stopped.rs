@@ -1,8 +1,8 @@
 //! Recovers the state of a stopped member from its log and its store.
 //!
-//! A stopped member knows that an entry is committed if its store has applied it, or if the log
-//! recorded it as committed, or if the cluster has only one voter. Later entries are left out, as in
-//! etcd: those of a leader that was cut off would make an outdated member look the most recent.
+//! Any entry at the end of the log may have been acknowledged, so a recovery applies them all. That is
+//! safe for the others too, because their outcome was unknown to their clients. Changes of membership
+//! count only if they are known to be committed: the new cluster has its own members.
 
 use std::fmt;
 
@@ -18,15 +18,6 @@ use crate::load;
 /// Maximum size of the entries read from the log at a time, in bytes.
 const READ_BYTES: u64 = 4 << 20;
 
-/// The state of a stopped member.
-pub struct Recovered {
-    pub machine: Machine,
-    pub store: Store,
-    /// Number of entries at the end of the log that are not known to be committed and are not in
-    /// the state.
-    pub uncommitted: u64,
-}
-
 /// Returns the index of the last entry that this member knows to be committed.
 fn committed_index(wal: &Wal, applied: u64) -> u64 {
     let last = wal.state().last.map_or(0, |last| last.index);
@@ -35,33 +26,32 @@ fn committed_index(wal: &Wal, applied: u64) -> u64 {
     hint.min(last).max(applied)
 }
 
-/// Rebuilds a stopped member's state by loading the store and replaying the committed log entries.
-/// Blocks on disk I/O.
-pub fn recover(wal: &Wal, store: Store) -> Result<Recovered, Fatal> {
+/// Applies the whole log to the store, and returns the resulting state. The member can then no longer
+/// return to its cluster. Blocks on disk I/O.
+pub fn recover(wal: &Wal, store: &Store) -> Result<Machine, Fatal> {
+    let writes_tail = true;
+    replay(wal, store, writes_tail)
+}
+
+/// Returns the same state as [`recover`], but writes only committed entries to the store.
+pub(crate) fn preview(wal: &Wal, store: &Store) -> Result<Machine, Fatal> {
+    let writes_tail = false;
+    replay(wal, store, writes_tail)
+}
+
+fn replay(wal: &Wal, store: &Store, writes_tail: bool) -> Result<Machine, Fatal> {
     let cached_record_bytes_max = 0;
-    let mut machine = load::machine(&store, cached_record_bytes_max)?;
-    load::check_consistency(wal, &store)?;
-    let mut applied = load::applied(&store)?;
-    let applied_index = applied.position.map_or(0, |position| position.index);
-    let committed = committed_index(wal, applied_index);
-
+    let mut machine = load::machine(store, cached_record_bytes_max)?;
+    load::check_consistency(wal, store)?;
+    let mut applied = load::applied(store)?;
+    let index = |applied: &Applied| applied.position.map_or(0, |position| position.index);
+    let committed = committed_index(wal, index(&applied));
     let last = wal.state().last.map_or(0, |last| last.index);
-    let is_committed = |index: u64, applied: &Applied| index <= committed || has_one_voter(applied);
 
-    let mut next = applied_index + 1;
-    while next <= last && is_committed(next, &applied) {
-        let entries = wal.read(next..last + 1, READ_BYTES).map_err(fatal)?;
-        if entries.is_empty() {
-            break;
-        }
-
-        let mut batch = Batch::new(&mut machine, &store, entries.len());
-        for (id, bytes) in entries {
-            if !is_committed(id.index, &applied) {
-                break;
-            }
-            next = id.index + 1;
-            let payload = Payload::decode(id, bytes).map_err(fatal)?;
+    while index(&applied) < committed {
+        let entries = read(wal, index(&applied) + 1, committed)?;
+        let mut batch = Batch::new(&mut machine, store, entries.len());
+        for (id, payload) in entries {
             apply_entry(&mut batch, id, payload, &mut applied)?;
         }
         batch.write(applied.clone())?;
@@ -69,11 +59,28 @@ pub fn recover(wal: &Wal, store: Store) -> Result<Recovered, Fatal> {
         store.drained().wait()?;
     }
 
-    Ok(Recovered { machine, store, uncommitted: (last + 1).saturating_sub(next) })
+    // The tail is one batch, so that later entries can read the writes of earlier ones.
+    let mut batch = Batch::new(&mut machine, store, 0);
+    while index(&applied) < last {
+        for (id, payload) in read(wal, index(&applied) + 1, last)? {
+            let payload = if matches!(payload, Payload::Membership(_)) { Payload::Blank } else { payload };
+            apply_entry(&mut batch, id, payload, &mut applied)?;
+        }
+    }
+    if writes_tail && last > committed {
+        batch.write(applied)?;
+        store.drained().wait()?;
+    }
+    Ok(machine)
 }
 
-fn has_one_voter(applied: &Applied) -> bool {
-    applied.membership.as_ref().is_some_and(|all| matches!(&all.configs[..], [only] if only.ids.len() == 1))
+/// Reads at least the entry `first`, and at most those up to `last`.
+fn read(wal: &Wal, first: u64, last: u64) -> Result<Vec<(LogId, Payload)>, Fatal> {
+    let entries = wal.read(first..last + 1, READ_BYTES).map_err(fatal)?;
+    if entries.is_empty() {
+        return Err(Fatal(format!("the Raft log lacks the entry at index {first}")));
+    }
+    entries.into_iter().map(|(id, bytes)| Ok((id, Payload::decode(id, bytes).map_err(fatal)?))).collect()
 }
 
 /// Applies one entry, unless it is a duplicate proposal, and advances `applied` to it.
@@ -119,7 +126,6 @@ mod tests {
     use std::path::Path;
     use std::sync::Arc;
 
-    use prost::Message;
     use tenure_disk::Files;
     use tenure_disk::store::StoreOptions;
     use tenure_disk::wal::{Vote, WalOptions, Workers};
@@ -140,48 +146,48 @@ mod tests {
         LogId { term: 3, node: 1, index }
     }
 
-    /// Creates a log of these voters with two puts that are known to be committed and one that is
-    /// not, beside an empty store.
-    fn create_crashed_member(dir: &Path, voters: &[u64]) {
+    /// Creates a log beside an empty store. Three voters and two puts are known to be committed. A third
+    /// put and the removal of two voters are not.
+    fn create_crashed_member(dir: &Path) {
         let (wal, _store) = open(dir);
         let node = |id: u64| Node { id, peer_urls: vec![format!("http://m{id}:1")], voter_wanted: true };
-        let membership = Membership {
-            configs: vec![VoterSet { ids: voters.to_vec() }],
-            nodes: voters.iter().copied().map(node).collect(),
+        let membership = |voters: &[u64]| {
+            let nodes = voters.iter().copied().map(node).collect();
+            Payload::Membership(Membership { configs: vec![VoterSet { ids: voters.to_vec() }], nodes })
+                .encode()
         };
-        let founding = Payload::Membership(membership).encode();
         let put = |key: &str| {
             let put = PutRequest { key: key.to_owned().into(), ..PutRequest::default() };
             Proposal::new(Command { operation: Some(Operation::Put(put)), ..Command::default() }).0
         };
 
         wal.save_vote(Vote { term: 3, node: 1, committed: true }, |saved| saved.unwrap());
-        wal.append(vec![(id(1), founding), (id(2), put("a"))], |done| done.unwrap());
+        wal.append(vec![(id(1), membership(&[1, 2, 3])), (id(2), put("a"))], |done| done.unwrap());
         wal.append(vec![(id(3), put("b"))], |done| done.unwrap());
         wal.save_committed(Some(id(3)));
-        wal.append(vec![(id(4), put("c"))], |done| done.unwrap());
+        wal.append(vec![(id(4), put("c")), (id(5), membership(&[2]))], |done| done.unwrap());
         wal.close();
     }
 
-    #[test]
-    fn whole_log_of_a_single_voter_is_committed() {
-        let dir = tempfile::tempdir().unwrap();
-        create_crashed_member(dir.path(), &[1]);
-        let (wal, store) = open(dir.path());
-
-        let recovered = recover(&wal, store).unwrap();
-        assert_eq!((recovered.machine.index().live_keys(), recovered.uncommitted), (3, 0));
+    /// Returns the number of keys and of members.
+    fn counts(machine: &Machine) -> (usize, usize) {
+        (machine.index().live_keys(), machine.members().iter().count())
     }
 
     #[test]
-    fn recover_applies_committed_entries() {
+    fn only_a_recovery_stores_the_uncommitted_tail_and_both_ignore_its_membership() {
         let dir = tempfile::tempdir().unwrap();
-        create_crashed_member(dir.path(), &[1, 2, 3]);
+        create_crashed_member(dir.path());
         let (wal, store) = open(dir.path());
+        let stored = || {
+            let index = load::applied(&store).unwrap().position.unwrap().index;
+            (counts(&load::machine(&store, 0).unwrap()), index)
+        };
 
-        let recovered = recover(&wal, store).unwrap();
-        assert_eq!((recovered.machine.index().live_keys(), recovered.uncommitted), (2, 1));
-        let applied = recovered.store.snapshot().unwrap().applied().cloned().unwrap();
-        assert_eq!(Applied::decode(applied).unwrap().position.unwrap().index, 3);
+        assert_eq!(counts(&preview(&wal, &store).unwrap()), (3, 3));
+        assert_eq!(stored(), ((2, 3), 3));
+
+        assert_eq!(counts(&recover(&wal, &store).unwrap()), (3, 3));
+        assert_eq!(stored(), ((3, 3), 5));
     }
 }

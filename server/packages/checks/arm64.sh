@@ -139,7 +139,7 @@ restore() {
   tenure "$1" "$2" snapshot save "$home/$1.db" > /dev/null
   "$home/$3/run" tenure snapshot restore "$home/$1.db" --data-dir "$home/m$4" --name "m$4" \
     --initial-cluster "$(members "$4")" --initial-advertise-peer-urls "$(peer_url "$4")" > /dev/null
-  start "$3" "$4"
+  start "$3" "$4" --recovery-wait 0s
   [ "$(keys "$4")" = "$expected" ] || fail "the restored m$4 has other keys than m1"
 }
 restore arm64 2 amd64 4

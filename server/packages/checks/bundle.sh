@@ -71,10 +71,10 @@ refused "has backups" deploy 2 m2 --init
 
 backups=("$home/$admin"/root/srv/tenure/*[0-9].db)
 cp "${backups[-1]}" "$home/shared/backup.db"
-lost="$(tenure snapshot status /mnt/backup.db | awk '$1 ~ /^cluster/ { print $2 }')"
-on 2 tenure snapshot restore /mnt/backup.db --data-dir /var/lib/tenure/data --replaces "$lost"
+on 2 tenure snapshot restore /mnt/backup.db --data-dir /var/lib/tenure/data
 deploy 2 m2
 deploy 6 m1
+on 2 timeout 120 sh -c 'until systemctl is-active --quiet tenured; do sleep 1; done'
 
 say "a lost host returns, stops, and is added again"
 hosts up 3

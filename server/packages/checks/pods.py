@@ -221,7 +221,7 @@ def check_lost_volumes_and_survivor(shell: Namespace) -> None:
     step("lost volumes, and the recovery from a survivor")
     shell.run("kubectl scale statefulset tenure --replicas=0; kubectl delete pvc data-tenure-{1,2}")
     shell.run(BACKUP_CLAIM)
-    shell.environment["cluster"] = shell.run(page("survivor.yaml") + 'echo "$cluster"').split()[-1]
+    shell.run(page("survivor.yaml"))
 
     # Even three empty members found no cluster.
     shell.run(page("persistentVolumeReclaimPolicy").replace("Retain", "Delete") + "true")
@@ -230,7 +230,7 @@ def check_lost_volumes_and_survivor(shell: Namespace) -> None:
         shell.wait(f"kubectl logs tenure-{number} | grep -c 'is waiting for its cluster' | grep -v '^[01]$'")
     shell.run("kubectl scale statefulset tenure --replicas=0; kubectl delete pvc data-tenure-{0,1,2}")
 
-    values = '--set-string "restore.replaces=$cluster" --set backup.claim=backups,clusterState'
+    values = "--set backup.claim=backups,clusterState"
     shell.run(page("restore.file=FILE").replace("FILE", "survivor.db").replace("--set clusterState", values))
     shell.run(page("restore.file=,"))
     shell.wait_for_members()

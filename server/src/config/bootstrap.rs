@@ -52,7 +52,12 @@ impl Config {
         let InitialFlags { cluster, token, .. } = &self.initial;
         let is_set = cluster.is_some() || self.advertised_address().is_some();
         let cluster = is_set.then(|| self.initial_members().map_err(|error| error.to_string()));
-        recovery::Flags { cluster, token: token.clone(), force_new_cluster: self.force_new_cluster }
+        recovery::Flags {
+            cluster,
+            token: token.clone(),
+            force_new_cluster: self.force_new_cluster,
+            wait: self.recovery.wait,
+        }
     }
 
     /// Returns the cluster that a member with an empty data directory bootstraps or joins.

@@ -193,7 +193,7 @@ pub(super) struct ClusteringFlags {
     #[arg(long, default_value = "clock", value_name = "RULE")]
     pub revision_skip: tenure_state::raise::Skip,
     /// Time that a recovered cluster waits before it serves, so that former holders have stopped. Not
-    /// in etcd [default: the longest session TTL in the recovered data, at most 60s]
+    /// in etcd [default: the longest TTL of a holder in the recovered data, at least 60s]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub recovery_wait: Option<Duration>,
 }

@@ -10,6 +10,7 @@ use tenure_data::founding::{Candidate, Decision, Response, Search, Wait};
 use tenure_data::ids::{ClusterId, MemberId};
 use tenure_data::urls::Address;
 use tenure_proto::internal::{ClusterDescription, DescribeRequest, Vacancy};
+use tenure_recipes::job::format_time;
 
 use super::{Error, describe};
 use crate::peers::Port;
@@ -52,7 +53,8 @@ impl Survey<'_> {
 
         loop {
             let (decision, responses) = self.round(&mut search, delay).await;
-            let since_ms = decided_since_ms.take().unwrap_or_else(|| self.clock.now_ms());
+            let since = decided_since_ms.take();
+            let since_ms = since.unwrap_or_else(|| self.clock.now_ms());
 
             match &decision {
                 Decision::Wait(wait) => self.readiness.set_waiting(explain(candidate, wait)),
@@ -60,8 +62,10 @@ impl Survey<'_> {
                     self.readiness.set_waiting(Error::cluster_running(candidate, *cluster, addresses));
                 }
                 Decision::Found if self.elapsed(since_ms) < hold.max(self.grace(candidate, &responses)) => {
+                    if since.is_none() {
+                        self.report_hold(hold);
+                    }
                     decided_since_ms = Some(since_ms);
-                    self.report_hold(hold);
                 }
                 _ => return (decision, responses),
             }
@@ -165,10 +169,13 @@ impl Survey<'_> {
         if hold.is_zero() {
             return self.readiness.set_waiting("waiting briefly for the members that have not responded");
         }
+
+        let end_s = (Duration::from_millis(self.clock.unix_ms()).saturating_add(hold)).as_secs();
         self.readiness.set_delayed(format!(
-            "waiting {} s before the recovered cluster starts, so that all former holders of locks and leaders of \
-             elections have stopped; --recovery-wait sets this time",
-            hold.as_secs_f64()
+            "waiting {} s before the recovered cluster starts, until {}, so that all former holders of locks and \
+             leaders of elections have stopped",
+            hold.as_secs_f64(),
+            format_time(end_s.try_into().unwrap_or(i64::MAX))
         ));
     }
 

@@ -24,8 +24,6 @@ use crate::node::Node;
 use crate::runtime::ids::Rng;
 use crate::runtime::simulation::blocking;
 
-/// Longest time that a recovered cluster waits for former holders, unless `--recovery-wait` is set.
-const HOLDER_WAIT_MAX: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 impl Startup<'_> {
@@ -72,8 +70,10 @@ impl Startup<'_> {
 
     /// Founds or adopts a timeline. Returns `None` if the member is to keep its ids.
     async fn choose_timeline(&self, seed: &Seed) -> Result<Option<Timeline>, Error> {
-        let hold = self.config.recovery.wait.unwrap_or(seed.session_ttl.min(HOLDER_WAIT_MAX));
-        let (decision, responses) = self.survey().decide(&seed.candidate, hold).await;
+        if let Some(warning) = &seed.holders.warning {
+            tracing::warn!("{warning}");
+        }
+        let (decision, responses) = self.survey().decide(&seed.candidate, seed.holders.wait).await;
 
         match decision {
             Decision::Found => Ok(Some(self.found(seed, &responses))),
@@ -112,9 +112,9 @@ impl Startup<'_> {
 
         let Candidate { members, former, .. } = &seed.candidate;
         let keeps_an_address = members.iter().any(|member| former.iter().any(|old| old.overlaps(member)));
-        if !seed.replaced.is_empty() && !keeps_an_address {
+        if !former.is_empty() && !keeps_an_address {
             tracing::warn!(
-                "no member has a peer URL of the replaced cluster, so nothing stops its members if they return; \
+                "no member has a peer URL of the former cluster, so nothing stops its members if they return; \
                  make sure that they cannot start"
             );
         }

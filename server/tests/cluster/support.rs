@@ -73,6 +73,7 @@ pub fn init(member: &Server) {
         wal_dir: None,
         bump: None,
         replaces: None,
+        is_rehearsal: false,
         mark_compacted: true,
     };
     restore(&plan, &VerifiedBackup::verify(backup.as_slice()).unwrap(), backup.as_slice()).unwrap();

@@ -11,6 +11,7 @@
 //! data directory as the power cut left it, and prints its path.
 
 mod files;
+mod survivor;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

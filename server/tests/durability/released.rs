@@ -127,6 +127,7 @@ pub fn restore_backup(backup: &Path, launch: &Launch) {
         wal_dir: None,
         bump: None,
         replaces: None,
+        is_rehearsal: false,
         mark_compacted: false,
     };
 

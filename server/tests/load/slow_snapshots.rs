@@ -70,6 +70,7 @@ fn restore_into(launch: &Launch) {
         wal_dir: None,
         bump: None,
         replaces: None,
+        is_rehearsal: false,
         mark_compacted: false,
     };
 

@@ -2,6 +2,7 @@
 //! resume from a revision of the lost history. The submodules use the helpers of this file.
 
 mod earlier;
+mod holders;
 mod identity;
 mod logins;
 mod mistakes;

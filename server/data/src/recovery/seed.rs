@@ -12,11 +12,11 @@ use tenure_proto::internal::{LogPosition, Node, ReplacedCluster, StoredSeed, Sto
 use tenure_state::raise::{self, Skip, Target};
 use tenure_state::{Fatal, Machine, Revision, stored};
 
-use super::succession::PREDECESSORS_MAX;
-use super::{Error, replaced_clusters, stored_timeline};
+use super::succession::{self, PREDECESSORS_MAX};
+use super::{Error, HOLDER_TTL_MAX_S, Holders, stored_timeline};
 use crate::bootstrap::{Bootstrap, DEFAULT_PEER_URL};
 use crate::data_dir::{DEFAULT_TOKEN, DataDir, Identity, Marker, read_message};
-use crate::founding::{Assigned, Candidate, Data, Response};
+use crate::founding::{Assigned, Candidate, Data, FORCED_FINGERPRINT, Response};
 use crate::ids::{ClusterId, MemberId};
 use crate::restore::RESTORED_LOG_ID;
 use crate::urls::Address;
@@ -24,7 +24,6 @@ use crate::{incarnations, load, stopped};
 
 /// File that a restore leaves for the first start.
 pub(super) const SEED: &str = "SEED";
-const SESSION_KEYS: &[u8] = b"/_tenure/session/";
 
 /// The server's flags that concern a seed.
 #[derive(Clone, Debug)]
@@ -34,6 +33,8 @@ pub struct Flags {
     pub cluster: Option<Result<Bootstrap, String>>,
     pub token: String,
     pub force_new_cluster: bool,
+    /// The value of `--recovery-wait`.
+    pub wait: Option<Duration>,
 }
 
 /// The operation that has made a data directory a seed.
@@ -63,8 +64,7 @@ pub struct Seed {
     pub source_cluster: u64,
     pub replaced: Vec<ReplacedCluster>,
     pub has_authentication: bool,
-    /// The longest TTL of the sessions in the data.
-    pub session_ttl: Duration,
+    pub holders: Holders,
 }
 
 /// Writes the file by which the first start knows the backup.
@@ -105,8 +105,8 @@ impl Source {
 }
 
 impl Seed {
-    /// Reads the whole state, and for a member's data first applies the committed entries. The
-    /// member can still return to its cluster afterwards. Blocks on disk I/O.
+    /// Reads the whole state, including the effect of a member's log. The member can still return to
+    /// its cluster afterwards. Blocks on disk I/O.
     pub fn read(
         disk: &dyn Disk,
         source: Source,
@@ -118,8 +118,7 @@ impl Seed {
     ) -> Result<Seed, Error> {
         let machine = match source {
             Source::Restore => load::machine(store, 0)?,
-            // The other members may never have acknowledged the later entries.
-            Source::Force => stopped::recover(wal, store.clone())?.machine,
+            Source::Force => stopped::preview(wal, store)?,
         };
         store.sync()?;
 
@@ -132,21 +131,32 @@ impl Seed {
         let revision = Revision(machine.revision().0 - margin);
         let is_fixed = source == Source::Restore && !has_margin && !flags.force_new_cluster;
 
-        let StoredSeed { mut source_cluster, mut replaced, .. } =
-            read_message(data_dir.path(), SEED)?.unwrap_or_default();
+        let seed_file: StoredSeed = read_message(data_dir.path(), SEED)?.unwrap_or_default();
+        let mut source_cluster = seed_file.source_cluster;
         let mut predecessors = Vec::new();
-        let candidate = match source {
-            Source::Restore => restored_candidate(disk, data_dir, identity, flags, store, revision)?,
+        let (candidate, replaced) = match source {
+            Source::Restore => {
+                let candidate = restored_candidate(disk, data_dir, identity, flags, store, revision)?;
+                let replaced = replaced_by_restore(seed_file, &candidate.members);
+                (candidate, replaced)
+            }
             Source::Force => {
                 let earlier = stored_timeline(data_dir.path(), identity)?.unwrap_or_default();
-                let members = machine.members().iter().map(|member| member.id);
                 source_cluster = identity.cluster.0;
-                replaced = replaced_clusters(identity.cluster, members, &earlier.replaced);
-
-                predecessors.push(identity.cluster.0);
+                predecessors.push(source_cluster);
                 predecessors.extend(earlier.predecessors.into_iter().take(PREDECESSORS_MAX - 1));
-                forced_candidate(identity, flags, &machine)?
+
+                let members = machine.members().iter().map(|member| member.id).collect();
+                let latest = ReplacedCluster { cluster: source_cluster, members, has_other_members: false };
+                let replaced = succession::merge(std::iter::once(latest).chain(earlier.replaced));
+                (forced_candidate(identity, flags, &machine, last_position(wal, store)?)?, replaced)
             }
+        };
+
+        let holders = match flags.wait {
+            Some(wait) => Holders { wait, warning: None },
+            None if candidate.is_initial() => Holders::default(),
+            None => Holders::read(&machine, store),
         };
 
         Ok(Seed {
@@ -161,7 +171,7 @@ impl Seed {
             source_cluster,
             replaced,
             has_authentication: machine.auth().is_enabled(),
-            session_ttl: longest_session_ttl(&machine),
+            holders,
         })
     }
 
@@ -189,11 +199,15 @@ impl Seed {
             Node { id: id.0, peer_urls, voter_wanted: true }
         };
 
+        let session_ttl_max_s = self.holders.wait.as_secs().max(HOLDER_TTL_MAX_S);
         let timeline = Timeline {
             cluster: cluster.0,
             token: self.token.clone(),
             members: self.candidate.members.iter().map(node).collect(),
-            fingerprint: self.candidate.description().seed.unwrap_or_default().fingerprint,
+            fingerprint: match self.candidate.data {
+                Data::Restored { fingerprint, .. } => fingerprint ^ session_ttl_max_s,
+                Data::Forced { .. } | Data::Empty => FORCED_FINGERPRINT,
+            },
             position: Some(self.position),
             revision: revision.0,
             compacted: compacted.0,
@@ -203,6 +217,7 @@ impl Seed {
             replaced: self.replaced.clone(),
             is_initial: self.candidate.is_initial(),
             unix_ms,
+            session_ttl_max_s,
         };
         (timeline, is_as_intended)
     }
@@ -220,7 +235,7 @@ impl Seed {
 
     /// Returns this member's record of `timeline`, or `None` if that has no member at its address.
     pub fn place_in(&self, mut timeline: Timeline) -> Option<StoredTimeline> {
-        // The seed that founded the timeline may have been restored without `--replaces`.
+        // The seed that founded the timeline may have been restored with other flags.
         if timeline.replaced.is_empty() {
             timeline.replaced.clone_from(&self.replaced);
         }
@@ -284,6 +299,15 @@ fn restored_candidate(
     Ok(Candidate { address, members, configured, former, data })
 }
 
+/// Returns the clusters that a restored cluster of `members` replaces.
+fn replaced_by_restore(seed_file: StoredSeed, members: &[Address]) -> Vec<ReplacedCluster> {
+    let mut former = seed_file.former_members.iter().map(|node| Address::parse(&node.peer_urls));
+    let is_in_place = former.any(|former| members.iter().any(|member| member.overlaps(&former)));
+
+    let in_place = seed_file.replaced_in_place.into_iter().filter(|_| is_in_place);
+    succession::merge(seed_file.replaced.into_iter().chain(in_place))
+}
+
 fn assigned_ids(disk: &dyn Disk, data_dir: &DataDir, identity: &Identity) -> Result<Assigned, Error> {
     let Identity { cluster, member, .. } = *identity;
     let table = incarnations::load(disk, data_dir.path(), cluster, member);
@@ -292,7 +316,12 @@ fn assigned_ids(disk: &dyn Disk, data_dir: &DataDir, identity: &Identity) -> Res
 }
 
 /// Describes a member that is to continue alone, at the peer URLs in its flags if they have any.
-fn forced_candidate(identity: &Identity, flags: &Flags, machine: &Machine) -> Result<Candidate, Error> {
+fn forced_candidate(
+    identity: &Identity,
+    flags: &Flags,
+    machine: &Machine,
+    last: LogPosition,
+) -> Result<Candidate, Error> {
     let Identity { cluster, member, .. } = *identity;
     let stored = machine.members();
     let stored_address = match stored.get(member.0) {
@@ -310,8 +339,10 @@ fn forced_candidate(identity: &Identity, flags: &Flags, machine: &Machine) -> Re
         former.extend(identity.first_members.values().map(|urls| Address::parse(urls)));
     }
 
-    let source =
-        format!("the data of member {member} at revision {}, with --force-new-cluster", machine.revision());
+    let source = format!(
+        "the data of member {member} at term {} and index {}, with --force-new-cluster",
+        last.term, last.index
+    );
     let data = Data::Forced { cluster, source };
     Ok(Candidate { members: vec![address.clone()], address, configured, former, data })
 }
@@ -347,19 +378,17 @@ fn fingerprint(store: &Store) -> Result<u64, Fatal> {
     Ok(crate::ids::truncate_digest(&hash.finalize()).max(1))
 }
 
+/// Returns the position of the last entry in the log or the store.
+fn last_position(wal: &Wal, store: &Store) -> Result<LogPosition, Fatal> {
+    let applied = load::applied(store)?.position.unwrap_or_default();
+    let last = wal.state().last.map(load::to_position).unwrap_or_default();
+    Ok(if last.index > applied.index { last } else { applied })
+}
+
 /// Returns a position in a new term, after the log and the store. No member has the id 0, so no
 /// leader can have written an entry there.
 fn next_position(wal: &Wal, store: &Store) -> Result<LogPosition, Fatal> {
-    let applied = load::applied(store)?.position.unwrap_or_default();
-    let last = wal.state().last.map(load::to_position).unwrap_or_default();
+    let last = last_position(wal, store)?;
     let vote_term = wal.vote().map_or(0, |vote| vote.term);
-
-    let term = applied.term.max(last.term).max(vote_term) + 1;
-    Ok(LogPosition { term, node: 0, index: applied.index.max(last.index) + 1 })
-}
-
-fn longest_session_ttl(machine: &Machine) -> Duration {
-    let leases = machine.leases().iter().map(|(_, lease)| lease);
-    let sessions = leases.filter(|lease| lease.keys.iter().any(|key| key.starts_with(SESSION_KEYS)));
-    Duration::from_secs(sessions.map(|session| session.ttl_s.unsigned_abs()).max().unwrap_or(0))
+    Ok(LogPosition { term: last.term.max(vote_term) + 1, node: 0, index: last.index + 1 })
 }

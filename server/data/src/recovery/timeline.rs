@@ -3,10 +3,12 @@
 //! The choice is final once `TIMELINE.pending` is on disk. Every later step can be repeated, and the
 //! next start repeats them after a crash:
 //!
-//! 1. One batch gives the store its new members, revisions and position, and deletes the key that
+//! 1. A forced member applies the rest of its log.
+//! 2. One batch gives the store its new members, revisions and position, and deletes the key that
 //!    signs login tokens.
-//! 2. The log is purged up to that position.
-//! 3. `IDENTITY` is replaced, and the file becomes `TIMELINE`.
+//! 3. The log is purged up to that position.
+//! 4. One batch ends the leases of former holders.
+//! 5. `IDENTITY` is replaced, and the file becomes `TIMELINE`.
 
 use std::path::Path;
 
@@ -18,12 +20,12 @@ use tenure_disk::wal::Wal;
 use tenure_proto::internal::{StoredAuth, StoredTimeline, Timeline};
 use tenure_state::{Fatal, Write, stored};
 
-use super::Error;
 use super::seed::SEED;
+use super::{Error, holders};
 use crate::data_dir::{DataDir, Identity, Marker, Origin, read_message};
 use crate::first_state;
 use crate::ids::{ClusterId, MemberId};
-use crate::load;
+use crate::{load, stopped};
 
 const PENDING: &str = "TIMELINE.pending";
 /// Kept for seeds that start late, and for the calls of replaced clusters.
@@ -87,13 +89,24 @@ fn complete(
     let timeline = place.timeline.clone().unwrap_or_default();
     let position = timeline.position.unwrap_or_default();
 
-    let mut applied =
-        first_state::applied(position, &timeline.members, timeline.revision, timeline.compacted);
-    // Lets the store be ahead of the log until that is reset.
-    applied.installed = true;
-    store.write(first_writes(&timeline, store)?, applied.encode_to_vec().into())?;
-    store.sync()?;
+    let stored_position = load::applied(store)?.position.unwrap_or_default();
+    if stored_position != position {
+        if wal.state().last.is_some_and(|last| last.index > stored_position.index) {
+            stopped::recover(wal, store)?;
+        }
+
+        let mut applied =
+            first_state::applied(position, &timeline.members, timeline.revision, timeline.compacted);
+        // Lets the store be ahead of the log until that is reset.
+        applied.installed = true;
+        store.write(first_writes(&timeline, store)?, applied.encode_to_vec().into())?;
+        store.sync()?;
+    }
     first_state::reset_log(wal, position).map_err(Error::WriteLog)?;
+
+    if timeline.session_ttl_max_s > 0 {
+        holders::end_leases(store, timeline.session_ttl_max_s)?;
+    }
 
     data_dir.remove_file(disk, SEED)?;
     for marker in [

@@ -3,11 +3,10 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::time::Duration;
 
 use tenure_data::founding::{Candidate, Data, Decision, Response};
 use tenure_data::ids::{ClusterId, MemberId};
-use tenure_data::recovery::{Seed, replaces};
+use tenure_data::recovery::{Holders, Seed, replaces};
 use tenure_data::urls::Address;
 use tenure_proto::internal::{ClusterDescription, LogPosition, Node, StoredMember, Timeline, Vacancy};
 use tenure_state::Revision;
@@ -458,7 +457,7 @@ impl Model {
             source_cluster: 0,
             replaced: Vec::new(),
             has_authentication: false,
-            session_ttl: Duration::ZERO,
+            holders: Holders::default(),
         };
 
         // Stands for a random number: it differs between any two recoveries.

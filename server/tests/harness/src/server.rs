@@ -123,8 +123,8 @@ impl Launch {
         let mut words = self.wrapper.iter().map(OsStr::new).chain([self.program.as_os_str()]);
         let mut command = Command::new(words.next().expect("there is at least the program"));
         command.args(words).args(self.arguments());
-        // Most tests start a cluster that has no former peers. The flag overrides this.
-        command.env("TENURE_INITIAL_PEER_WAIT", "0s");
+        // Most tests have no former peers and no former holders. The flags override this.
+        command.env("TENURE_INITIAL_PEER_WAIT", "0s").env("TENURE_RECOVERY_WAIT", "0s");
 
         // A new member fills its next segment with zeros. As a variable, the setting does not disturb
         // etcd. It must be at least twice the size of a request.

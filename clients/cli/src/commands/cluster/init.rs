@@ -63,6 +63,7 @@ impl Init {
             bump: None,
             mark_compacted: true,
             replaces: None,
+            is_rehearsal: false,
         };
 
         let dir = plan.data_dir.display();

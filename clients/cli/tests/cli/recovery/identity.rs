@@ -149,8 +149,7 @@ fn replaced_members_stay_stopped_even_after_a_second_recovery() {
     members[1..].iter_mut().for_each(Server::kill);
 
     for lost in [1, 2] {
-        let id = hex_id(&members[0]);
-        continue_alone(&mut members[0], &["--replaces", &id]);
+        continue_alone(&mut members[0], &[]);
         assert_exits(&mut members[lost], &[REPLACED]);
         assert!(!members[lost].latest_log().contains("ready to serve"));
     }
@@ -169,7 +168,6 @@ fn replaced_members_stay_stopped_even_after_a_second_recovery() {
 fn member_that_joined_a_recovery_stops_the_running_predecessor() {
     let mut members = Cluster::start(3).members;
     let backup = save(&members[0]);
-    let old_id = hex_id(&members[0]);
     members[1..].iter().for_each(Server::freeze);
     destroy(&mut members[..1]);
 
@@ -177,7 +175,7 @@ fn member_that_joined_a_recovery_stops_the_running_predecessor() {
     let mut seed = unstarted();
     seed.launch.name = "seed".to_owned();
     seed.launch.initial_cluster = list(&[&seed, &members[0]]);
-    restore_in_place(&seed, &backup, &["--replaces", &old_id]);
+    restore_in_place(&seed, &backup, &[]);
     seed.spawn();
     restart_with(&mut members[0], &[WAIT]);
     restart_with(&mut members[0], &[WAIT]);
@@ -195,7 +193,7 @@ fn rehearsal_is_reported_and_leaves_production_running() {
     let mut members = Cluster::start(3).members;
     let old_id = hex_id(&members[0]);
     members[1..].iter_mut().for_each(Server::kill);
-    assert!(continue_alone(&mut members[0], &[]).contains(&format!("--replaces {old_id}")));
+    continue_alone(&mut members[0], &["--rehearsal"]);
 
     // One former member alone is a leftover, and not a cluster that must be recovered.
     members[1].spawn();
@@ -238,16 +236,39 @@ fn unstarted_member_does_not_hide_a_quorum_from_a_seed() {
 }
 
 #[test]
-fn replaces_must_name_the_cluster_of_the_backup() {
+fn replaces_stops_a_cluster_other_than_that_of_the_backup() {
     let backup = save(&Server::start());
-    let target = unstarted();
+    let mut members = Cluster::start(2).members;
+    let other_id = hex_id(&members[0]);
+    members.iter_mut().for_each(Server::kill);
 
-    for (id, expected) in [("abc", "but the backup is from cluster"), ("production", "hexadecimal")] {
-        let (_, error) =
-            run_err(&["snapshot", "restore", backup.to_str().unwrap(), &data_dir(&target), "--replaces", id]);
-        assert!(error.contains(expected), "{error}");
-    }
-    assert!(!target.launch.data_dir.exists());
+    let restore = ["snapshot", "restore", backup.to_str().unwrap(), "--replaces", "production"];
+    assert!(run_err(&restore).1.contains("hexadecimal"));
+
+    let warnings = restore_in_place(&members[0], &backup, &["--replaces", &other_id]);
+    assert!(warnings.contains("is not the backup's cluster"), "{warnings}");
+    members[0].launch.initial_cluster = None;
+    members[0].restart();
+    assert_exits(&mut members[1], &[REPLACED]);
+}
+
+#[test]
+#[ignore = "takes too long for the default run"]
+fn restore_replaces_a_cluster_that_has_replaced_that_member_since_the_backup() {
+    let mut members = Cluster::start(3).members;
+    let backup = save(&members[0]);
+    destroy(&mut members[..1]);
+    eventually("the replacement", TIMEOUT, || {
+        let replace = ["member", "replace", &members[0].launch.name, "--endpoints", &members[1].endpoint()];
+        tenure(&replace).status.success().then_some(())
+    });
+    restart_with(&mut members[0], &[WAIT]);
+    members.iter_mut().for_each(Server::kill);
+
+    restore_in_place(&members[0], &backup, &[]);
+    members[0].launch.initial_cluster = None;
+    members[0].restart();
+    assert_exits(&mut members[1], &[REPLACED]);
 }
 
 #[test]

@@ -5,7 +5,6 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use super::*;
-use crate::fixture::running::Running;
 
 const PAGE: &str = include_str!("../../../../../docs/recovery.md");
 
@@ -116,11 +115,11 @@ async fn documented_commands_continue_from_a_survivor() {
     client(&members[0]).put("kept", "value", 0).await;
     destroy(&mut members[1..]);
 
-    // The page's third step has no command.
     for member in &mut members {
         member.launch.extra_flags.push("--initial-cluster-state=wait".to_owned());
     }
     follow("Continue from one survivor", &mut members, backups.path());
+    follow("Restore a backup", &mut members, backups.path());
     assert_eq!(client(&members[2]).get_all().await.kvs[0].key, b"kept"[..]);
 }
 
@@ -156,27 +155,20 @@ async fn restore_at_new_addresses_takes_the_members_and_the_token_from_the_flags
 }
 
 #[tokio::test]
-async fn recovered_cluster_waits_for_the_longest_session() {
-    const TTL: Duration = Duration::from_secs(4);
+async fn request_outlasts_the_wait_for_former_holders() {
     let mut server = Server::start();
-    let holder =
-        Running::start(&["lock", "job", "--ttl=4s", "--endpoints", &server.endpoint(), "--", "sleep", "60"]);
-    let sessions = r#"{"key": "L190ZW51cmUvc2Vzc2lvbi8=", "range_end": "L190ZW51cmUvc2Vzc2lvbjA="}"#;
-    eventually("the session is open", TIMEOUT, || {
-        call(&server, "/v3/kv/range", sessions).get("kvs").cloned()
-    });
+    client(&server).put("key", "value", 0).await;
     let backup = save(&server);
     server.kill();
-    drop(holder);
 
     restore_in_place(&server, &backup, &[]);
+    server.launch.extra_flags = vec!["--recovery-wait=4s".to_owned()];
     let started = Instant::now();
     server.spawn();
     eventually("the wait is logged", TIMEOUT, || {
         server.latest_log().contains("waiting 4 s before").then_some(())
     });
 
-    // A plain HTTP request outlasts the wait, as it outlasts any other start.
-    assert!(call(&server, "/v3/kv/range", sessions).get("kvs").is_some());
-    assert!(started.elapsed() >= TTL);
+    assert!(call(&server, "/v3/kv/range", r#"{"key": "a2V5"}"#).get("kvs").is_some());
+    assert!(started.elapsed() >= Duration::from_secs(4));
 }

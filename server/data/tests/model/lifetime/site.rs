@@ -1,16 +1,14 @@
 //! Hosts whose cluster changes over time. Each query is a step of its own, and so is the decision
 //! that follows, so responses can be out of date. Raft itself is assumed to be correct.
 
-use std::time::Duration;
-
 use tenure_data::bootstrap::Bootstrap;
 use tenure_data::founding::{Candidate, Data, Decision, Response, Search};
 use tenure_data::ids::{ClusterId, MemberId};
-use tenure_data::recovery::{Seed, replaced_clusters, replaces};
+use tenure_data::recovery::{Holders, Seed, replaces};
 use tenure_data::returning::Returning;
 use tenure_data::urls::Address;
 use tenure_proto::internal::{
-    ClusterDescription, DescribeRequest, LogPosition, StoredMember, Timeline, Vacancy,
+    ClusterDescription, DescribeRequest, LogPosition, ReplacedCluster, StoredMember, Timeline, Vacancy,
 };
 use tenure_state::Revision;
 use tenure_state::raise::Skip;
@@ -147,7 +145,8 @@ impl Site {
         let stops = (has_consent || !self.has(Rule::RequireConsent)) && self.has(Rule::StopPredecessor);
         let replaced = source.filter(|_| stops).map(|source| {
             let Cluster { id, members, .. } = &self.clusters[source];
-            replaced_clusters(ClusterId(*id), members.iter().map(|member| member.id), &[])
+            let members = members.iter().map(|member| member.id).collect();
+            vec![ReplacedCluster { cluster: *id, members, has_other_members: true }]
         });
 
         self.hosts[host].directory = Directory::Seed(Box::new(Seed {
@@ -162,7 +161,7 @@ impl Site {
             source_cluster: 0,
             replaced: replaced.unwrap_or_default(),
             has_authentication: false,
-            session_ttl: Duration::ZERO,
+            holders: Holders::default(),
         }));
     }
 

@@ -24,10 +24,12 @@ const EXAMPLES: &str = "\
 2. Run this command on one host.
 3. Start that member, then the others, with their usual flags.
 
-The result is a new cluster with new IDs. Leases restart with their full TTL; alarms are not
-restored. To repair one member of a running cluster, use `tenure member replace` instead.
+The result is a new cluster with new IDs. It serves once former holders have had time to stop, after
+at least 60 s. Their leases end, with their keys; alarms are not restored. To repair one member of a
+running cluster, use `tenure member replace` instead.
 
-If members of the old cluster could return with their data, pass --replaces. Omit it in a rehearsal.
+At a former member's peer URL, the new cluster replaces that of the backup, whose members stop when
+they reach it.
 
 As with etcd, you can also restore the same file on every member, with the same --initial-cluster.
 
@@ -60,10 +62,13 @@ pub struct Restore {
     /// Directory for the Raft log, if it is on a separate disk
     #[arg(long, value_name = "DIR")]
     wal_dir: Option<PathBuf>,
-    /// Declare the backup's cluster lost, so that its members stop when they reach the new one; takes
-    /// the hexadecimal ID that `tenure snapshot status` shows
+    /// Declare this cluster lost too, such as one from an earlier restore, so that its members stop when
+    /// they reach the new one; takes the hexadecimal ID
     #[arg(long, value_name = "CLUSTER-ID", value_parser = parse_cluster_id)]
     replaces: Option<ClusterId>,
+    /// Never stop members of the backup's cluster, even at their peer URLs
+    #[arg(long, conflicts_with = "replaces")]
+    rehearsal: bool,
     /// Raise the revision by exactly N; the result must exceed every fencing token issued so far
     /// [default: as the server's --revision-skip says, at its first start]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i64).range(0..))]
@@ -99,6 +104,7 @@ impl Restore {
             bump: self.bump_revision,
             mark_compacted: self.mark_compacted,
             replaces: self.replaces,
+            is_rehearsal: self.rehearsal,
         };
 
         let bar = progress::ByteProgress::start("restoring", file.size);
@@ -134,7 +140,7 @@ impl Restore {
 
 fn parse_cluster_id(text: &str) -> Result<ClusterId, &'static str> {
     let id = u64::from_str_radix(text, 16);
-    id.map(ClusterId).map_err(|_| "expected the hexadecimal cluster ID that `tenure snapshot status` shows")
+    id.map(ClusterId).map_err(|_| "expected a hexadecimal cluster ID, as `tenure doctor` shows it")
 }
 
 /// Restores a backup, and gives the files to the server's user if this process runs as root.
@@ -203,16 +209,19 @@ fn print_summary(
     );
 
     let cluster = ClusterId(backup.head.cluster);
-    if plan.replaces.is_some() {
+    if let Some(named) = plan.replaces.filter(|named| *named != cluster) {
+        warn(&format!("--replaces names cluster {named}, which is not the backup's cluster {cluster}"));
+    }
+    if !plan.is_rehearsal {
+        let former = machine.members().iter().flat_map(|member| member.peer_urls.clone());
         warn(&format!(
-            "members of cluster {cluster} will stop when they reach the new cluster, so keep at least one of their \
-             peer URLs"
+            "members of cluster {cluster} stop if they return and reach the new cluster, so keep at least one of \
+             their peer URLs ({}); to leave them running, restore with --rehearsal",
+            former.collect::<Vec<_>>().join(", ")
         ));
-    } else if machine.members().iter().count() > 1 {
-        warn(&format!(
-            "if a majority of the old members returns with its data, it serves beside the new cluster, and both \
-             grant the same locks; to prevent that, restore with `--replaces {cluster}`, but never in a rehearsal"
-        ));
+    }
+    if let Some(warning) = &restored.holders.warning {
+        warn(warning);
     }
 
     let mut flags = format!("--data-dir {}", plan.data_dir.display());
@@ -220,6 +229,8 @@ fn print_summary(
         flags += &format!(" --wal-dir {}", wal_dir.display());
     }
     output::print_line(&format!(
-        "start it with {flags} and its usual flags, then the other members with empty data directories"
+        "start it with {flags} and its usual flags, then the other members with empty data directories; \
+         by default they serve after {} s, when former holders have stopped",
+        restored.holders.wait.as_secs()
     ))
 }

@@ -32,8 +32,7 @@ A backup ends the problem old-backup and its alert only once it is verified, and
 succeeded.
 
 With --data-dir, the backup is created offline from a stopped member, even if no other member
-survives. The directory is not modified. Writes that had not been replicated to this member are not
-included.
+survives. The directory is not modified. The backup has all writes in this member's log.
 
 Examples:
   tenure snapshot save backup.db
@@ -142,17 +141,12 @@ impl Save {
             target.write(chunk)
         })?;
 
-        warn(
-            "this backup contains only one member's state; if other members still have data, save a backup \
-             from each and restore the backup with the highest revision",
-        );
-        if stopped.uncommitted > 0 {
-            warn(&format!(
-                "skipped {} entries at the end of the log that are not known to be committed; the last \
-                 writes before this member stopped may be among them, even if they were acknowledged",
-                stopped.uncommitted
-            ));
-        }
+        let last = stopped.applied.position.unwrap_or_default();
+        warn(&format!(
+            "this member's log ends at term {}, index {}; if other members still have data, save a backup from \
+             each, and restore the one with the highest term, and among those the highest index",
+            last.term, last.index
+        ));
 
         let source = format!("the stopped member in {}", data_dir.display());
         Ok(WrittenBackup { source, bytes, standing: Standing::Regular, is_pending: false })

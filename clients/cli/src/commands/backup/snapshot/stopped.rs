@@ -9,12 +9,12 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use prost::Message;
 use tempfile::TempDir;
 use tenure_data::data_dir::{self, StoppedMember};
-use tenure_data::stopped::{self, Recovered};
-use tenure_data::{log_owner, recovery};
+use tenure_data::{load, log_owner, recovery, stopped};
 use tenure_disk::Files;
 use tenure_disk::store::{Store, StoreOptions};
 use tenure_disk::wal::{Wal, WalOptions, Workers};
 use tenure_proto::internal::{Applied, BackupHead, ReplacedCluster};
+use tenure_state::Machine;
 
 use crate::failure::Failure;
 
@@ -24,12 +24,11 @@ const IMMUTABLE_DIRS: [&str; 2] = ["tables", "blobs"];
 /// A stopped member's state, recovered in a temporary directory.
 pub struct OfflineState {
     member: StoppedMember,
-    state: Recovered,
+    machine: Machine,
+    store: Store,
     replaced: Vec<ReplacedCluster>,
-    /// Number of entries at the end of the log that are not known to be committed, and are not in
-    /// the state.
-    pub uncommitted: u64,
-    // Dropped after the state, which has open files in this directory.
+    pub applied: Applied,
+    // Dropped after the store, which has open files in this directory.
     _copy: TempDir,
 }
 
@@ -62,7 +61,8 @@ impl OfflineState {
         log_owner::check(&log, &member.identity, &wal).map_err(Failure::failed)?;
         let store = Store::open(&copy.path().join("state"), StoreOptions::default())
             .map_err(|error| read_failure(&error))?;
-        let state = stopped::recover(&wal, store).map_err(|error| read_failure(&error))?;
+        let machine = stopped::recover(&wal, &store).map_err(|error| read_failure(&error))?;
+        let applied = load::applied(&store).map_err(|error| read_failure(&error))?;
 
         let timeline = recovery::stored_timeline(data_dir, &member.identity).unwrap_or_else(|error| {
             // The data can be rescued without this file.
@@ -72,27 +72,26 @@ impl OfflineState {
             None
         });
         let replaced = timeline.unwrap_or_default().replaced;
-        Ok(OfflineState { member, replaced, uncommitted: state.uncommitted, state, _copy: copy })
+        Ok(OfflineState { member, machine, store, replaced, applied, _copy: copy })
     }
 
     /// Returns the member's cluster ID and revision.
     pub fn position(&self) -> (u64, i64) {
-        (self.member.identity.cluster.0, self.state.machine.revision().0)
+        (self.member.identity.cluster.0, self.machine.revision().0)
     }
 
     /// Passes the state to `write` in the backup format. Returns the number of bytes written.
     pub fn write(&self, mut write: impl FnMut(&[u8]) -> Result<(), Failure>) -> Result<u64, Failure> {
         let failed =
             |error: &dyn std::fmt::Display| Failure::failed(format!("cannot read the state: {error}"));
-        let snapshot = self.state.store.snapshot().map_err(|error| failed(&error))?;
-        let applied = snapshot.applied().map(|bytes| Applied::decode(bytes.clone())).transpose();
+        let snapshot = self.store.snapshot().map_err(|error| failed(&error))?;
 
         let cluster = self.member.identity.cluster.0;
         let member = self.member.identity.member.0;
-        let name = self.state.machine.members().get(member).map(|member| member.name.clone());
+        let name = self.machine.members().get(member).map(|member| member.name.clone());
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let head = BackupHead {
-            applied: applied.map_err(|error| failed(&error))?,
+            applied: Some(self.applied.clone()),
             cluster,
             member,
             member_name: name.unwrap_or_default(),

@@ -1,0 +1,164 @@
+//! The former holders of a recovered cluster: how long they may still work, and the end of their
+//! leases.
+//!
+//! A lease in recovered data may have ended since, and its lock or leadership may have passed on. If
+//! it could be renewed again, its owner would act on the outdated grant.
+
+use std::time::Duration;
+
+use prost::Message;
+use sha1::{Digest, Sha1};
+use tenure_disk::store::Store;
+use tenure_proto::etcdserverpb::alarm_request::AlarmAction;
+use tenure_proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType, PutRequest};
+use tenure_proto::internal::command::Operation;
+use tenure_proto::internal::{Command, LeaseGrant, LeaseRevoke};
+use tenure_proto::mvccpb::KeyValue;
+use tenure_proto::tenure::v1::Session;
+use tenure_recipes::layout::{ElectionKey, InternalKey, LockKey};
+use tenure_recipes::{Root, session, v2};
+use tenure_state::{Fatal, Key, Lease, LeaseId, LeaseOwner, Machine, Position, Records};
+
+use crate::apply::Batch;
+use crate::load;
+
+/// Longer TTLs of plain leases belong to expiring data rather than to holders.
+pub const HOLDER_TTL_MAX_S: u64 = 120;
+/// Covers the default TTLs of etcd's sessions and of Patroni, for holders that the data lacks.
+const WAIT_MIN_S: u64 = 60;
+/// Maximum number of sessions that a warning names.
+const NAMED_MAX: usize = 5;
+
+/// The time that the holders in recovered data need to stop.
+#[derive(Clone, Debug, Default)]
+pub struct Holders {
+    pub wait: Duration,
+    /// Names the sessions that prolong the wait beyond [`HOLDER_TTL_MAX_S`].
+    pub warning: Option<String>,
+}
+
+impl Holders {
+    /// Examines the leases. `records` only adds the hosts to the warning.
+    pub fn read(machine: &Machine, records: &dyn Records) -> Holders {
+        let mut holders: Vec<_> =
+            machine.leases().iter().filter(|(_, lease)| is_of_holder(lease, u64::MAX)).collect();
+        holders.sort_by_key(|(_, lease)| std::cmp::Reverse(ttl_s(lease)));
+        let wait_s = |holders: &[(LeaseId, &Lease)]| {
+            holders.first().map_or(0, |(_, lease)| ttl_s(lease)).max(WAIT_MIN_S)
+        };
+
+        let long = holders.partition_point(|(_, lease)| ttl_s(lease) > HOLDER_TTL_MAX_S);
+        let (named, others) = holders.split_at(long.min(NAMED_MAX));
+        let names: Vec<String> =
+            named.iter().map(|(id, lease)| describe(*id, lease, machine, records)).collect();
+        let warning = (!names.is_empty()).then(|| {
+            format!(
+                "the recovered cluster waits {} s before it serves, because of {}. If the owner has stopped, start \
+                 the member with --recovery-wait={}s, which covers all other holders; a longer session then keeps \
+                 its grants until `tenure kill ID --skip-delay`",
+                wait_s(&holders),
+                names.join(", "),
+                wait_s(others)
+            )
+        });
+        Holders { wait: Duration::from_secs(wait_s(&holders)), warning }
+    }
+}
+
+/// Ends the leases of former holders with their keys, in one batch at the store's position. A session
+/// above `session_ttl_max_s` stays, because its owner may still work. Repeating this has no effect.
+pub(super) fn end_leases(store: &Store, session_ttl_max_s: u64) -> Result<(), Fatal> {
+    let mut machine = load::machine(store, 0)?;
+    let ending = machine.leases().iter().filter(|(_, lease)| is_of_holder(lease, session_ttl_max_s));
+
+    // A forced member keeps its alarms, which would refuse the changes.
+    let alarms = machine.alarms().list(0, AlarmType::None);
+    let change_alarms = |action: AlarmAction| {
+        alarms.iter().map(move |&AlarmMember { member_id, alarm }| {
+            Operation::Alarm(AlarmRequest { action: action.into(), member_id, alarm })
+        })
+    };
+    let operations: Vec<Operation> = change_alarms(AlarmAction::Deactivate)
+        .chain(ending.flat_map(|(id, lease)| end_lease(id, lease)))
+        .chain(change_alarms(AlarmAction::Activate))
+        .collect();
+
+    let applied = load::applied(store)?;
+    let position = applied.position.unwrap_or_default();
+    let mut batch = Batch::new(&mut machine, store, operations.len());
+    for operation in operations {
+        let command = Command { operation: Some(operation), ..Command::default() };
+        batch.apply(Position { term: position.term, index: position.index }, &command)?;
+    }
+    batch.write(applied)?;
+    store.sync().map(drop)
+}
+
+fn end_lease(id: LeaseId, lease: &Lease) -> Vec<Operation> {
+    // The leader would remove these nodes too, but only after clients have begun to read.
+    let nodes = lease.keys.iter().filter_map(|key| v2::Path::of_ttl_key(key));
+    let mut operations: Vec<_> = nodes.map(|path| Operation::Txn(v2::expiry(&path))).collect();
+
+    // Instances that were bound to the lease stay for one more TTL, in which they can register again.
+    let is_of_instance =
+        |key: &&Key| matches!(InternalKey::parse(&Root::server(), key), Some(InternalKey::Registry(_)));
+    let mut instances = lease.keys.iter().filter(is_of_instance).peekable();
+    if instances.peek().is_some() {
+        let substitute = (crate::ids::truncate_digest(&Sha1::digest(id.0.to_be_bytes())) >> 1).cast_signed();
+        let put =
+            |key: &Key| PutRequest { key: key.to_vec().into(), lease: substitute, ..Default::default() };
+
+        operations.push(Operation::LeaseGrant(LeaseGrant {
+            id: substitute,
+            ttl: lease.ttl_s,
+            ends_with_keys: true,
+        }));
+        operations.extend(instances.map(put).map(Operation::Put));
+    }
+
+    operations.push(Operation::LeaseRevoke(LeaseRevoke { id: id.0, if_unused: false }));
+    operations
+}
+
+/// Returns whether a client may act as a holder under this lease. That includes a lease without keys,
+/// which may have got them later. The timers of locks, elections and the registry have no holder.
+fn is_of_holder(lease: &Lease, session_ttl_max_s: u64) -> bool {
+    let keys = || lease.keys.iter().map(|key| InternalKey::parse(&Root::server(), key));
+    if keys().flatten().any(|key| key.is_on_session()) {
+        return ttl_s(lease) <= session_ttl_max_s;
+    }
+
+    let is_timer = if lease.keys.is_empty() {
+        lease.owner == LeaseOwner::Internal
+    } else {
+        keys().all(|key| key.is_some())
+    };
+    !is_timer && ttl_s(lease) <= HOLDER_TTL_MAX_S
+}
+
+fn ttl_s(lease: &Lease) -> u64 {
+    lease.ttl_s.unsigned_abs()
+}
+
+/// Describes a session, so that an operator can find its owner.
+fn describe(id: LeaseId, lease: &Lease, machine: &Machine, records: &dyn Records) -> String {
+    let grant = lease.keys.iter().find_map(|key| match InternalKey::parse(&Root::server(), key)? {
+        InternalKey::Lock(name, LockKey::Holder { .. }) => Some(format!(", holds the lock {name:?}")),
+        InternalKey::Election(name, ElectionKey::Leader(_)) => Some(format!(", leads {name:?}")),
+        _ => None,
+    });
+    let host = host(id, machine, records).map(|host| format!(", on the host {host:?}"));
+    format!(
+        "session {:x} (TTL {} s{}{})",
+        id.0,
+        lease.ttl_s,
+        grant.unwrap_or_default(),
+        host.unwrap_or_default()
+    )
+}
+
+fn host(id: LeaseId, machine: &Machine, records: &dyn Records) -> Option<String> {
+    let history = machine.index().get(&session::session_key(&Root::server(), id.0))?;
+    let record = KeyValue::decode(machine.index().record(history, records).ok()?).ok()?;
+    Session::decode(record.value).ok()?.labels.remove("host")
+}
