@@ -406,6 +406,24 @@ async fn cutover_fails_while_a_leader_renews_its_lease() {
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
+async fn cutover_fails_beside_a_leader_that_renews_late_in_its_ttl() {
+    let source = Single::start(&[]);
+    let target = Single::start(&[]);
+    grant(&mut source.client(), 7, 40).await;
+    source.ok("put leader a --lease 7");
+
+    let migrate = format!("migrate --from {} --until-caught-up", source.address());
+    let (code, text) = std::thread::scope(|scope| {
+        let migration = scope.spawn(|| target.err(&migrate));
+        std::thread::sleep(Duration::from_secs(28));
+        source.ok("lease renew 7");
+        migration.join().unwrap()
+    });
+    assert!(code == 1 && text.contains("written to (first key: leader"), "{text}");
+}
+
+#[tokio::test]
 async fn cutover_does_not_take_an_expiry_for_a_writer() {
     let source = Single::start(&["--enable-v2"]);
     let target = Single::start(&["--enable-v2"]);

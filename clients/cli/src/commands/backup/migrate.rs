@@ -131,7 +131,7 @@ pub struct Migrate {
     #[arg(long)]
     skip_v2: bool,
     /// Time for which the cutover waits for a write or renewal at the source; 0 disables this check
-    /// [default: half the TTL of the holders, from 2s to 22s]
+    /// [default: until 5s before the last TTL of up to 120s ends]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse, conflicts_with_all = ["once", "from_snapshot"])]
     quiet_period: Option<Duration>,
     #[command(flatten)]

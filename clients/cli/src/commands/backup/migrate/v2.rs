@@ -9,11 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt, TryStreamExt, stream};
 use tenure_client::Client;
+use tenure_data::recovery::HOLDER_TTL_MAX_S;
 
 use super::copy::Migration;
 use super::source::Source;
 use super::verdict::Gap;
-use super::writers::HOLDER_TTL_MAX_S;
 use super::{Migrate, REPAIRS_MAX};
 use crate::connection::login::Login;
 use crate::failure::Failure;
@@ -178,12 +178,12 @@ impl Transfer {
         )))
     }
 
-    /// Records the source's state. Returns the seconds within which each holder would refresh its key.
+    /// Records the source's state. Returns the seconds that are left of the longest TTL of a holder.
     pub async fn start_observing(&mut self) -> Result<f64, Failure> {
         let source = self.read(&self.source).await?;
         let longest_s = source.nodes.values().filter_map(holder_ttl_s).max();
         self.observed = Some(source);
-        Ok(longest_s.unwrap_or(0) as f64 / 2.0)
+        Ok(longest_s.unwrap_or(0) as f64)
     }
 
     /// Returns a key of the source that was written since [`Transfer::start_observing`].

@@ -1,13 +1,15 @@
 //! Looks for clients that still use the source at the cutover. A leader that only renews its lease
 //! or TTL leaves both sides equal, until its copy expires and the target elects a second one.
 //!
-//! Clients renew before half of a TTL has passed, so the source is observed for that long.
+//! A client may renew at any time within its TTL, so the source is observed until shortly before the
+//! last holder's lease ends.
 
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt, TryStreamExt, stream};
 use tenure_client::proto::mvccpb::event::EventType;
 use tenure_client::{Client, Error, LeaseTtl};
+use tenure_data::recovery::HOLDER_TTL_MAX_S;
 
 use super::copy::Migration;
 use super::source::{ScanError, Source, with_retries};
@@ -16,10 +18,8 @@ use crate::failure::Failure;
 use crate::output::warn;
 
 const PERIOD_MIN: Duration = Duration::from_secs(2);
-/// Covers the default session of etcd's Go client, which is renewed every 20 s.
-const PERIOD_MAX: Duration = Duration::from_secs(22);
-/// Longer TTLs belong to expiring data rather than to holders, and do not prolong the period.
-pub const HOLDER_TTL_MAX_S: u64 = 120;
+/// Time that is left of a stopped holder's lease after the observation, so that its keys are copied.
+const REMAINDER_S: f64 = 5.0;
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 const CONCURRENCY: usize = 32;
 const SESSIONS: &[u8] = b"/_tenure/session/";
@@ -49,16 +49,18 @@ pub async fn find(
     let started = Instant::now();
     let revision = migration.source.revision().await?;
     let mut leases = read_leases(migration, client, migration.leases.source_ids(), started).await?;
-    let v2_due_s = match &mut v2 {
+    let v2_ttl_s = match &mut v2 {
         Some(transfer) => transfer.start_observing().await?,
         None => 0.0,
     };
 
     let holders = leases.iter().filter(|lease| lease.ttl_s <= HOLDER_TTL_MAX_S);
     let holder_ids: Vec<i64> = holders.clone().map(|lease| lease.id).collect();
-    let due_s = holders.map(|lease| lease.ends_before_s - lease.ttl_s as f64 / 2.0).fold(v2_due_s, f64::max);
-    let due = Duration::try_from_secs_f64(due_s.ceil()).unwrap_or(PERIOD_MAX);
-    let period = period.unwrap_or(due.clamp(PERIOD_MIN, PERIOD_MAX));
+    let due_s = |end_s: f64, ttl_s: f64| end_s - REMAINDER_S.min(ttl_s / 2.0);
+    let last_due_s = holders
+        .map(|lease| due_s(lease.ends_before_s, lease.ttl_s as f64))
+        .fold(due_s(v2_ttl_s, v2_ttl_s), f64::max);
+    let period = period.unwrap_or(Duration::from_secs(last_due_s.ceil() as u64).max(PERIOD_MIN));
     warn(&format!("checking for {} s that no client still uses the source", period.as_secs_f64()));
 
     let poll = async {
