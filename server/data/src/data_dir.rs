@@ -15,7 +15,7 @@ use crate::ids::{ClusterId, MemberId};
 
 /// The directory of the log, unless it is placed elsewhere.
 pub const LOG_DIR: &str = "wal";
-const IDENTITY: &str = "IDENTITY";
+pub const IDENTITY: &str = "IDENTITY";
 /// File that exists while a restore fills the directory.
 const UNFINISHED: &str = "RESTORING";
 /// Subdirectory by which an etcd data directory is recognized.

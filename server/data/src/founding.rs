@@ -469,7 +469,8 @@ impl fmt::Display for Wait {
             }
             Wait::Majority { silent, taken } => {
                 f.write_str("this member has no cluster yet and is waiting for a quorum")?;
-                write_absentees(f, silent, taken)
+                write_absentees(f, silent, taken)?;
+                f.write_str(". Leave hosts that are lost for good out of --initial-cluster")
             }
         }
     }

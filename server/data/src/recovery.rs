@@ -15,7 +15,7 @@ mod succession;
 mod timeline;
 
 pub use holders::{HOLDER_TTL_MAX_S, Holders};
-pub use seed::{Flags, Seed, Source, write_seed_file};
+pub use seed::{Flags, Seed, Source, is_unfinished, write_seed_file};
 pub use succession::replaces;
 pub use timeline::{begin, copy_timeline, resume, stored_timeline};
 

@@ -71,17 +71,16 @@ pub(super) fn end_leases(store: &Store, session_ttl_max_s: u64) -> Result<(), Fa
     let mut machine = load::machine(store, 0)?;
     let ending = machine.leases().iter().filter(|(_, lease)| is_of_holder(lease, session_ttl_max_s));
 
-    // A forced member keeps its alarms, which would refuse the changes.
+    // Alarms would refuse the changes. A forced member keeps its own; nobody would clear the others.
     let alarms = machine.alarms().list(0, AlarmType::None);
-    let change_alarms = |action: AlarmAction| {
-        alarms.iter().map(move |&AlarmMember { member_id, alarm }| {
-            Operation::Alarm(AlarmRequest { action: action.into(), member_id, alarm })
-        })
+    let own_alarms = alarms.iter().filter(|alarm| machine.members().get(alarm.member_id).is_some());
+    let change = |action: AlarmAction, &AlarmMember { member_id, alarm }: &AlarmMember| {
+        Operation::Alarm(AlarmRequest { action: action.into(), member_id, alarm })
     };
-    let operations: Vec<Operation> = change_alarms(AlarmAction::Deactivate)
-        .chain(ending.flat_map(|(id, lease)| end_lease(id, lease)))
-        .chain(change_alarms(AlarmAction::Activate))
-        .collect();
+
+    let mut operations: Vec<_> = alarms.iter().map(|alarm| change(AlarmAction::Deactivate, alarm)).collect();
+    operations.extend(ending.flat_map(|(id, lease)| end_lease(id, lease)));
+    operations.extend(own_alarms.map(|alarm| change(AlarmAction::Activate, alarm)));
 
     let applied = load::applied(store)?;
     let position = applied.position.unwrap_or_default();

@@ -8,11 +8,14 @@ use sha1::{Digest, Sha1};
 use tenure_disk::Disk;
 use tenure_disk::store::Store;
 use tenure_disk::wal::Wal;
-use tenure_proto::internal::{LogPosition, Node, ReplacedCluster, StoredSeed, StoredTimeline, Timeline};
+use tenure_proto::internal::{
+    Applied, LogPosition, Node, ReplacedCluster, StoredSeed, StoredTimeline, Timeline,
+};
 use tenure_state::raise::{self, Skip, Target};
 use tenure_state::{Fatal, Machine, Revision, stored};
 
 use super::succession::{self, PREDECESSORS_MAX};
+use super::timeline::PENDING;
 use super::{Error, HOLDER_TTL_MAX_S, Holders, stored_timeline};
 use crate::bootstrap::{Bootstrap, DEFAULT_PEER_URL};
 use crate::data_dir::{DEFAULT_TOKEN, DataDir, Identity, Marker, read_message};
@@ -70,6 +73,12 @@ pub struct Seed {
 /// Writes the file by which the first start knows the backup.
 pub fn write_seed_file(disk: &dyn Disk, data_dir: &DataDir, seed: &StoredSeed) -> Result<(), Error> {
     Ok(data_dir.write_message(disk, SEED, seed)?)
+}
+
+/// Returns whether a directory is restored or half recovered. It then has provisional members and
+/// revisions, which no backup may take for those of a cluster.
+pub fn is_unfinished(data_dir: &Path, applied: &Applied) -> bool {
+    applied.position == Some(load::to_position(RESTORED_LOG_ID)) || data_dir.join(PENDING).exists()
 }
 
 impl Source {
@@ -360,7 +369,7 @@ fn fingerprint(store: &Store) -> Result<u64, Fatal> {
     };
 
     let applied = load::applied(store)?;
-    add(&tenure_proto::internal::Applied { membership: None, ..applied }.encode_to_vec());
+    add(&Applied { membership: None, ..applied }.encode_to_vec());
 
     let snapshot = store.snapshot()?;
     for record in snapshot.records_ahead()? {

@@ -27,7 +27,7 @@ use crate::first_state;
 use crate::ids::{ClusterId, MemberId};
 use crate::{load, stopped};
 
-const PENDING: &str = "TIMELINE.pending";
+pub(super) const PENDING: &str = "TIMELINE.pending";
 /// Kept for seeds that start late, and for the calls of replaced clusters.
 const TIMELINE: &str = "TIMELINE";
 

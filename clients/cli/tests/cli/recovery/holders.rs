@@ -132,17 +132,19 @@ fn recovery_ends_the_leases_of_holders_and_keeps_all_others() {
 }
 
 #[test]
-fn forced_member_ends_the_leases_of_holders_under_an_alarm() {
+fn forced_member_ends_leases_under_an_alarm_and_keeps_only_its_own_alarms() {
     let mut server = Server::start();
     let lease = ok(&server, "lease grant 60s");
-    call(&server, "/v3/maintenance/alarm", r#"{"action": "ACTIVATE", "memberID": 7, "alarm": "CORRUPT"}"#);
+    let own = call(&server, "/v3/maintenance/status", "{}")["header"]["member_id"].take();
+    let alarm = |server: &Server, action, member: &Value, alarm| {
+        let request = json!({"action": action, "memberID": member, "alarm": alarm});
+        call(server, "/v3/maintenance/alarm", &request.to_string())["alarms"].take()
+    };
+    alarm(&server, "ACTIVATE", &7.into(), "NOSPACE");
+    alarm(&server, "ACTIVATE", &own, "CORRUPT");
 
     restart_with(&mut server, &[FORCE]);
-    let cleared = call(
-        &server,
-        "/v3/maintenance/alarm",
-        r#"{"action": "DEACTIVATE", "memberID": 7, "alarm": "CORRUPT"}"#,
-    );
-    assert_eq!(cleared["alarms"][0]["alarm"], "CORRUPT");
+    assert_eq!(alarm(&server, "GET", &0.into(), "NONE"), json!([{"memberID": own, "alarm": "CORRUPT"}]));
+    alarm(&server, "DEACTIVATE", &own, "CORRUPT");
     assert!(!ok(&server, "lease ls").contains(&lease));
 }

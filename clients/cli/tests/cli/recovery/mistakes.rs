@@ -225,6 +225,21 @@ async fn empty_members_keep_waiting_for_a_seed_that_has_gone_silent() {
     assert_eq!(client(&members[1]).get_all().await.count, 1);
 }
 
+#[test]
+fn restored_directory_cannot_be_saved_before_it_has_served() {
+    let mut server = Server::start();
+    let backup = save(&server);
+    server.kill();
+    restore_in_place(&server, &backup, &[]);
+
+    let data_dir = format!("--data-dir={}", server.launch.data_dir.display());
+    let save = ["snapshot", "save", backup.to_str().unwrap(), &data_dir];
+    assert!(run_err(&save).1.contains("has not served yet"));
+    server.restart();
+    server.kill();
+    run_ok(&save);
+}
+
 #[tokio::test]
 async fn member_without_a_quorum_says_why_after_its_restart() {
     let mut members = Cluster::start(3).members;

@@ -63,6 +63,13 @@ impl OfflineState {
             .map_err(|error| read_failure(&error))?;
         let machine = stopped::recover(&wal, &store).map_err(|error| read_failure(&error))?;
         let applied = load::applied(&store).map_err(|error| read_failure(&error))?;
+        if recovery::is_unfinished(data_dir, &applied) {
+            return Err(Failure::failed(format!(
+                "{} is from a recovery that has not served yet; start that member, or use the backup that was \
+                 restored there",
+                data_dir.display()
+            )));
+        }
 
         let timeline = recovery::stored_timeline(data_dir, &member.identity).unwrap_or_else(|error| {
             // The data can be rescued without this file.
