@@ -1,21 +1,19 @@
 //! The labels by which this process describes itself to other clients, and the display of other
 //! clients' labels.
 
-mod secrets;
-
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
-use clap::Args;
+use clap::{ArgAction, Args};
 
 /// Maximum length of a label in bytes, as the server enforces it.
 const LABEL_BYTES_MAX: usize = 256;
 
 #[derive(Args)]
 pub struct LabelOptions {
-    /// Show other clients only the program of CMD [default: also its arguments, with apparent
-    /// secrets masked]
-    #[arg(long)]
+    /// Show other clients only the program of CMD; --hide-arguments=false also publishes its arguments
+    #[arg(long, value_name = "BOOL", default_value_t = true, action = ArgAction::Set, hide_possible_values = true)]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     hide_arguments: bool,
 }
 
@@ -23,8 +21,7 @@ impl LabelOptions {
     /// Returns the labels of a holder, waiter or candidate: host, process ID and command.
     pub fn labels(&self, command: &[OsString]) -> BTreeMap<String, String> {
         let shown = command.iter().take(if self.hide_arguments { 1 } else { LABEL_BYTES_MAX });
-        let mut masker = secrets::Masker::default();
-        let words: Vec<_> = shown.map(|word| masker.mask(&word.to_string_lossy())).collect();
+        let words: Vec<_> = shown.map(|word| word.to_string_lossy()).collect();
 
         BTreeMap::from([
             ("host".to_owned(), hostname()),

@@ -79,7 +79,7 @@ fn contended_lock_queues_waiters_and_reports_holder() {
     let explanation = run_ok(&["why", "jobs/nightly", "--endpoints", &endpoint]);
     assert!(
         explanation.contains("held by")
-            && explanation.contains("sleep 1000")
+            && explanation.contains("(`sleep`)")
             && explanation.contains("Next is"),
         "{explanation}"
     );
