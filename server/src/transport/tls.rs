@@ -10,6 +10,7 @@
 //! | `acceptor`    | TLS for accepted connections: the settings, and the limit of handshakes       |
 //! | `recent_callers` | the certificates of recent clients, for their expiry                       |
 //! | `socket`      | an accepted connection, which begins with a handshake                         |
+//! | `revocable`   | ends a connection once its certificate is revoked                             |
 //! | `connector`   | TLS for calls to other members                                                |
 //! | `self_signed` | creates the certificates of `--auto-tls`                                      |
 
@@ -20,6 +21,7 @@ mod files;
 mod material;
 mod recent_callers;
 mod reload;
+mod revocable;
 mod self_signed;
 mod socket;
 

@@ -20,6 +20,8 @@ use tenure_harness::{
 use tenure_proto::etcdserverpb::{MemberListRequest, MemberUpdateRequest, PutRequest};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// The start of HTTP/2, with empty settings.
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
 pub fn path_string(path: &Path) -> String {
     path.to_str().unwrap().to_owned()
@@ -272,14 +274,69 @@ fn revoked_certificate_is_rejected_on_every_listener() {
         assert!(accepts_certificate(port, &ca, valid.clone()), "port {port}");
         assert!(!accepts_certificate(port, &ca, revoked.clone()), "port {port}");
     }
+
+    // A later revocation ends the open connections of that certificate, and no other.
+    let open = |port, pair| {
+        let mut stream = connect(port, &ca, Some(pair));
+        stream.sock.set_read_timeout(Some(Duration::from_secs(8))).unwrap();
+        stream.write_all(PREFACE).unwrap();
+        stream.read_exact(&mut [0; 9]).unwrap();
+        stream
+    };
+    let mut kept = open(server.launch.client_port, ca.issue("127.0.0.1", 4));
+    let ended = open(server.launch.client_port, valid.clone());
+    ca.revoke(&[2, 3]);
+
+    let error = { ended }.read_to_end(&mut Vec::new()).unwrap_err();
+    assert_eq!(error.kind(), std::io::ErrorKind::UnexpectedEof);
+    let ping = [&[0, 0, 8, 6, 0, 0, 0, 0, 0][..], b"12345678"].concat();
+    kept.write_all(&ping).unwrap();
+    let mut received = Vec::new();
+    while !received.ends_with(b"12345678") {
+        let mut byte = [0];
+        kept.read_exact(&mut byte).unwrap();
+        received.extend(byte);
+    }
+}
+
+#[tokio::test]
+#[ignore = "takes too long for the default run"]
+async fn member_whose_certificate_is_revoked_receives_no_further_entries() {
+    let files = tempfile::tempdir().unwrap();
+    let ca = CertificateAuthority::new(files.path(), "ca");
+    let crl = ca.revoke(&[99]);
+    let mut cluster = Cluster::prepared(3, &[]);
+    for (serial, member) in (1..).zip(&mut cluster.members) {
+        let launch = &mut member.launch;
+        let (cert, key) = ca.issue("127.0.0.1", serial);
+        let url = launch.peer_url().replace("http:", "https:");
+        launch.initial_cluster = launch.initial_cluster.as_ref().map(|list| list.replace("http:", "https:"));
+        launch
+            .extra_flags
+            .extend(["listen", "initial-advertise"].map(|flag| format!("--{flag}-peer-urls={url}")));
+
+        // The revoked member's own host has no such list.
+        let files = [("cert", &cert), ("key", &key), ("trusted-ca", &ca.file), ("crl", &crl)];
+        let files = &files[..if serial == 3 { 3 } else { 4 }];
+        launch
+            .extra_flags
+            .extend(files.iter().map(|(name, path)| format!("--peer-{name}-file={}", path.display())));
+    }
+    cluster.start_all();
+
+    ca.revoke(&[3]);
+    let revoked = cluster.members[2].launch.client_port;
+    eventually("the member is cut off", TIMEOUT, || {
+        tenure_harness::get(revoked, "/metrics").1.contains("\netcd_server_has_leader 0").then_some(())
+    });
+    cluster.members.truncate(2);
+    write_through_each_member(&cluster).await;
 }
 
 /// Returns whether a server begins to speak HTTP/2 with the owner of a certificate.
 pub fn accepts_certificate(port: u16, ca: &CertificateAuthority, pair: (PathBuf, PathBuf)) -> bool {
-    let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
-    let preface = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", &settings[..]].concat();
     let mut stream = connect(port, ca, Some(pair));
-    stream.write_all(&preface).and_then(|()| stream.read(&mut [0; 9])).is_ok_and(|count| count > 0)
+    stream.write_all(PREFACE).and_then(|()| stream.read(&mut [0; 9])).is_ok_and(|count| count > 0)
 }
 
 /// In etcd, calls through the gateway once had the name in the server's own certificate.

@@ -21,6 +21,7 @@ use tokio_rustls::TlsAcceptor;
 use super::callers::Callers;
 use super::material::{Expiry, LiveConfig, Material};
 use super::recent_callers::RecentCallers;
+use super::revocable::{Revocable, chain_of};
 use super::socket::{FirstByte, Opened, TlsSocket};
 use super::{Error, crypto_provider, protocol_versions, resolve_key_pair};
 use crate::config::{Protocol, Tls};
@@ -50,7 +51,7 @@ pub struct Schemes {
 
 /// Settings and state of one port.
 pub struct Acceptor {
-    config: LiveConfig<ServerConfig>,
+    config: Arc<LiveConfig<ServerConfig>>,
     /// Name of the port in log lines: `client` or `peer`.
     port: &'static str,
     /// `None` if the addresses of callers are not checked.
@@ -101,7 +102,7 @@ impl Acceptor {
         let build = Box::new(move |material: &Material| config(&protocol, &allowed, material));
 
         Ok(Acceptor {
-            config: LiveConfig::new(material, peer_usage, build)?,
+            config: Arc::new(LiveConfig::new(material, peer_usage, build)?),
             port: if is_peer { "peer" } else { CLIENT_PORT },
             callers: tls.checks_addresses.then(Callers::default),
             common_name_is_user: tls.common_name_is_user,
@@ -218,7 +219,8 @@ impl Acceptor {
             }
         }
         info.set_tls();
-        Ok(Opened::Tls(Box::new(stream)))
+        let chain = chain_of(session);
+        Ok(Opened::Tls(Box::new(Revocable::new(stream, chain, Usage::Client, &self.config))))
     }
 
     /// Takes a handshake slot, evicting the oldest handshake if all slots are in use. The returned

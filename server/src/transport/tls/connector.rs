@@ -14,11 +14,12 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::material::{Expiry, LiveConfig, Material};
+use super::revocable::{Revocable, chain_of};
 use super::{Error, crypto_provider, protocol_versions, resolve_key_pair};
 use crate::config::{Identity, Protocol, Tls, Trust};
 
 pub struct Connector {
-    config: LiveConfig<ClientConfig>,
+    config: Arc<LiveConfig<ClientConfig>>,
 }
 
 impl Connector {
@@ -42,7 +43,7 @@ impl Connector {
         let peer_usage = (tls.trust != Trust::Anyone).then_some(Usage::Client);
         let protocol = tls.protocol.clone();
         let build = Box::new(move |material: &Material| config(&protocol, material));
-        Ok(Connector { config: LiveConfig::new(material, peer_usage, build)? })
+        Ok(Connector { config: Arc::new(LiveConfig::new(material, peer_usage, build)?) })
     }
 
     /// Returns the expiry of the certificates in use. May read files.
@@ -51,12 +52,17 @@ impl Connector {
     }
 
     /// Performs the TLS handshake with the member at `host`.
-    pub async fn connect<S>(&self, host: &str, socket: S) -> io::Result<TlsStream<S>>
+    pub async fn connect<S>(&self, host: &str, socket: S) -> io::Result<Revocable<TlsStream<S>>>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-        TlsConnector::from(self.config.get()).connect(name, socket).await.map_err(tenure_tls::explain_io)
+        let stream = TlsConnector::from(self.config.get())
+            .connect(name, socket)
+            .await
+            .map_err(tenure_tls::explain_io)?;
+        let chain = chain_of(stream.get_ref().1);
+        Ok(Revocable::new(stream, chain, Usage::Server, &self.config))
     }
 }
 

@@ -16,7 +16,7 @@ use crate::config::{Identity, KeyPair, Tls, Trust};
 use crate::metrics::Stopwatch;
 
 /// Minimum interval between two checks of the files.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 pub struct Material {
     pair: KeyPair,
@@ -228,6 +228,13 @@ impl<C> LiveConfig<C> {
         let mut state = self.state.lock();
         self.refresh(&mut state);
         state.config.clone()
+    }
+
+    /// Returns the verifier that a new connection would use.
+    pub fn verifier(&self) -> Option<Verifier> {
+        let mut state = self.state.lock();
+        self.refresh(&mut state);
+        state.material.verifier()
     }
 
     /// Returns the expiry of the certificates that a new connection would use.

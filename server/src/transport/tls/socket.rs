@@ -11,6 +11,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::server::TlsStream;
 use tonic::transport::server::Connected;
 
+use super::revocable::Revocable;
 use crate::transport::{Caller, ConnectionInfo, RequestOrigin};
 
 pub struct TlsSocket<S> {
@@ -28,7 +29,7 @@ enum State<S> {
 /// A connection after its handshake, or without one.
 pub(super) enum Opened<S> {
     Plain(FirstByte<S>),
-    Tls(Box<TlsStream<FirstByte<S>>>),
+    Tls(Box<Revocable<TlsStream<FirstByte<S>>>>),
 }
 
 impl<S> TlsSocket<S> {
