@@ -8,6 +8,7 @@ x-member: &member
   restart: unless-stopped
 
 x-environment: &environment
+  ALLOW_NONE_AUTHENTICATION: "yes"
   TENURE_INITIAL_CLUSTER: m1=http://m1:2380,m2=http://m2:2380,m3=http://m3:2380
   TENURE_ENDPOINTS: m1:2379,m2:2379,m3:2379
 

@@ -5,6 +5,7 @@ services:
   tenure:
     image: tenure
     environment:
+      ALLOW_NONE_AUTHENTICATION: "yes"
       TENURE_ADVERTISE_CLIENT_URLS: http://tenure:2379
     # There is no authentication, so only this machine may reach the port.
     ports: ["127.0.0.1:2379:2379"]

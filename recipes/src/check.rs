@@ -32,6 +32,21 @@ pub fn optional_id(kind: &str, id: &str) -> Result<(), Refusal> {
     check_length(Reason::IdInvalid, format_args!("the {kind} id"), id, 0, ID_BYTES_MAX)
 }
 
+/// Checks a name, id, zone or host that is about to be stored. Those that are stored already stay usable
+/// for reading and removal, so the checks above allow control characters.
+pub fn printable(reason: Reason, field: &str, text: &str) -> Result<(), Refusal> {
+    if !text.contains(char::is_control) {
+        return Ok(());
+    }
+    Err(Refusal::new(reason, format!("{field} must not contain control characters, got {text:?}")))
+}
+
+/// Does [`printable`] for the names of labels, and for the host among their values.
+pub fn printable_labels(labels: &BTreeMap<String, String>) -> Result<(), Refusal> {
+    labels.keys().try_for_each(|name| printable(Reason::LabelsInvalid, "a label name", name))?;
+    labels.get("host").map_or(Ok(()), |host| printable(Reason::LabelsInvalid, "the label `host`", host))
+}
+
 /// Checks free text given by a person.
 pub fn note(note: &str) -> Result<(), Refusal> {
     check_length(Reason::Invalid, "the reason", note, 0, NOTE_BYTES_MAX)

@@ -41,6 +41,8 @@ pub enum Bug {
     AnyReplica,
     /// Members open their connections to each other only at the first use.
     LateConnections,
+    /// Members send the secret of the peer port only once they have applied its key.
+    UnappliedSecret,
 }
 
 thread_local! {

@@ -91,17 +91,30 @@ pub struct Registry<P> {
     keys: Keys,
     dependencies: Dependencies,
     damping: Arc<Mutex<Damping>>,
+    /// The caller may not read the headers of health checks.
+    is_limited: bool,
 }
 
 impl<P: Primitives> Registry<P> {
     pub fn new(primitives: P, root: Root, dependencies: Dependencies) -> Registry<P> {
-        Registry { primitives, keys: Keys::new(root), dependencies, damping: Arc::default() }
+        Registry {
+            primitives,
+            keys: Keys::new(root),
+            dependencies,
+            damping: Arc::default(),
+            is_limited: false,
+        }
     }
 
     /// Returns a clone of the registry that accesses the store through `primitives`. The clone
     /// shares the health damping counters.
     pub fn on(&self, primitives: P) -> Registry<P> {
         Registry { primitives, ..self.clone() }
+    }
+
+    /// Sets whether the caller lacks the role `root`.
+    pub fn limited(self, is_limited: bool) -> Registry<P> {
+        Registry { is_limited, ..self }
     }
 
     fn now_unix_ms(&self) -> i64 {

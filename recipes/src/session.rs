@@ -60,6 +60,7 @@ pub async fn open<P: Primitives>(
 ) -> Result<Opened, Error> {
     check::ttl_s(request.ttl_s)?;
     check::labels(&request.labels)?;
+    check::printable_labels(&request.labels)?;
     check::optional_id("client key", &request.client_key)?;
 
     // On a slow disk, an attempt can time out before its two writes are done. If every retry needed as

@@ -164,6 +164,7 @@ fn services(
         writer: node.writer.clone(),
         authorizer: node.authorizer(),
         credentials,
+        problems: problems.clone(),
     };
 
     // Lifts tonic's size limits in favour of the pipeline's. This is a macro because the generated

@@ -15,7 +15,7 @@
 //! [`Config::bootstrap`]. A member that has data must start whatever these flags say.
 //!
 //! This module accesses no network, and reads files only through a function that its caller passes
-//! in; only `container` looks at the working directory. It may import `ids` and `logging`, and no
+//! in; only `container` looks at the working and data directories. It may import `ids` and `logging`, and no
 //! higher module.
 
 mod auth;
@@ -33,6 +33,7 @@ mod http;
 mod jobs;
 mod normalize;
 mod report;
+mod root_password;
 mod sources;
 mod tls;
 mod urls;
@@ -51,6 +52,7 @@ pub use dns::{Dns, Names};
 pub use http::{Console, Hosts, Http, Origins};
 pub use jobs::JobMetrics;
 pub use report::Report;
+pub use root_password::{PASSWORD_BYTES_MAX, RootPassword, password_in_file};
 pub use tls::{Identity, KeyPair, Protocol, Tls, Trust};
 pub use urls::{ListenAddress, ListenUrl};
 pub use version::{BUILD_NOTICE, ETCD_COMPATIBILITY_VERSION};
@@ -124,7 +126,7 @@ struct Validation {
 
 /// Parses and checks the settings, and collects all errors and warnings.
 fn validate(sources: Sources) -> Validation {
-    let Sources { settings, mut warnings, mut errors } = sources;
+    let Sources { settings, root_password, mut warnings, mut errors } = sources;
 
     // Parse each value separately, so that all invalid values are reported.
     let mut valid = Vec::new();
@@ -146,7 +148,10 @@ fn validate(sources: Sources) -> Validation {
     };
 
     let config = match checked {
-        Ok(config) if errors.is_empty() => Ok(Box::new(config)),
+        Ok(mut config) if errors.is_empty() => {
+            config.auth.root_password = root_password;
+            Ok(Box::new(config))
+        }
         Ok(_) => Err(errors),
         Err(check_errors) => {
             // Flags that failed to parse were replaced by their defaults for the check. Drop the
@@ -327,6 +332,7 @@ pub struct Auth {
     /// Cost of hashing a password, 4 to 31.
     pub bcrypt_cost: u32,
     pub initial: Option<InitialAuth>,
+    pub root_password: Option<RootPassword>,
     /// File with a new password for the user `root`.
     pub recover_root: Option<PathBuf>,
     /// Listing the members and renewing a plain lease need no valid login.

@@ -12,5 +12,10 @@ mod passwords;
 pub mod throttle;
 mod tokens;
 
-pub use passwords::{PASSWORD_BYTES_MAX, PasswordError, Passwords};
+pub use passwords::{PasswordError, Passwords};
 pub use tokens::{LastUse, SignError, Token, TokenLease, Tokens};
+
+/// Draws the key with which the members of a cluster sign tokens.
+pub fn new_signing_key() -> bytes::Bytes {
+    bytes::Bytes::copy_from_slice(&crate::runtime::ids::Rng::from_system().bytes::<32>())
+}

@@ -20,6 +20,7 @@
 //! | `reclaimer` | | timer, the size of the store's files | a copy of the store | one at a time | waits |
 //! | `corruption_check` | verified revisions | timer, members' checksums | the CORRUPT alarm | one at a time | next interval |
 //! | `level` | | leadership, members' levels | a higher feature level | once | retries |
+//! | `peer_secret` | keys in the unapplied log | timer | the secret of calls to members | 32 keys | ignores later ones |
 //! | `reconciler` | work queue | changes of recipes' keys | recipes' transitions | 32 items at a time | queued |
 //! | `recorder` | unrecorded changes | apply, timer | entries of the event history | 16 MiB, a rate per class | records a gap |
 //! | `members`, promotion | | leadership, timer | new voters | one at a time | waits |
@@ -38,7 +39,9 @@ pub mod hash;
 mod history;
 mod leases;
 mod level;
+mod listeners;
 mod members;
+mod peer_secret;
 mod primitives;
 mod proposal_limit;
 mod quota;
@@ -59,7 +62,6 @@ mod writer;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use tenure_data::ids::MemberId;
 use tenure_data::load;
 use tenure_disk::store::Store;
@@ -69,7 +71,7 @@ use tenure_proto::internal::command::Operation;
 use tenure_recipes::{Root, election, lock, v2};
 use tenure_state::level::OLDEST;
 use tenure_state::raise::Skip;
-use tenure_state::{Effect, LessorLimits, Machine, Position};
+use tenure_state::{LessorLimits, Machine};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
@@ -95,7 +97,7 @@ use crate::metrics::Meters;
 use crate::peers::Peers;
 use crate::peers::incarnations::Stage;
 use crate::process::readiness::Readiness;
-use crate::raft::{self, ApplyListener, Consensus, LeaderTerm, Reply};
+use crate::raft::{self, Consensus};
 use crate::runtime::clock::Clock;
 use crate::runtime::ids::LeaseIds;
 use crate::runtime::simulation;
@@ -104,6 +106,8 @@ use compactor::{Compactor, internal_bytes_max};
 use corruption_check::CorruptionCheck;
 use forwarding::{PendingProposals, RemoteReadIndex};
 use leases::SharedLessor;
+use listeners::ApplyListeners;
+use peer_secret::PeerSecret;
 use quota::WhenFull;
 use reconciler::{Recipe, Recipes, Reconciler};
 use token_clock::TokenClock;
@@ -226,58 +230,6 @@ pub struct Node {
     tasks: JoinSet<()>,
 }
 
-/// Receivers of the effects of applied commands.
-struct ApplyListeners {
-    recorder: Recorder,
-    watches: Watches,
-    shared_lessor: Arc<SharedLessor>,
-    sweeper: Sweeper,
-    pending: Arc<PendingProposals>,
-    membership: members::MembershipTracker,
-}
-
-impl ApplyListener for ApplyListeners {
-    fn on_applied(&self, _at: Position, effects: Vec<Effect>) {
-        self.recorder.on_applied(&effects);
-        for effect in effects {
-            self.shared_lessor.on_effect(&effect);
-            self.sweeper.on_effect(&effect);
-            if let Effect::Changed(change) = &effect {
-                self.shared_lessor.meters.changes.record(change);
-            }
-            if matches!(effect, Effect::MembersChanged { .. }) {
-                self.membership.refresh();
-            }
-            self.watches.on_effect(effect);
-        }
-    }
-
-    fn wait_for_capacity(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.watches.wait_for_capacity())
-    }
-
-    fn on_restored(&self) {
-        self.shared_lessor.on_restored();
-        self.membership.refresh();
-        self.sweeper.on_restored();
-        self.recorder.on_restored();
-        self.watches.on_restored();
-        self.pending.on_restored();
-    }
-
-    fn on_new_term(&self, leader_term: LeaderTerm) {
-        self.pending.on_new_term(leader_term);
-    }
-
-    fn on_reply(&self, number: u64, reply: Reply) {
-        self.pending.complete(number, reply);
-    }
-
-    fn on_skipped(&self, number: u64) {
-        self.pending.on_skipped(number);
-    }
-}
-
 impl Node {
     /// Loads the log and the state, replays the committed entries, and starts the background tasks.
     pub async fn start(
@@ -306,9 +258,12 @@ impl Node {
             sweeper: sweeper.clone(),
             membership: members::MembershipTracker::new(member_id, view.clone(), peers.clone()),
             pending: pending.clone(),
+            peer_secret: PeerSecret { view: view.clone(), peers: peers.clone() },
         });
+        listeners.peer_secret.refresh();
 
-        let consensus = start_consensus(&settings, wal, view.clone(), listeners.clone(), &peers).await?;
+        let consensus =
+            start_consensus(&settings, wal.clone(), view.clone(), listeners.clone(), &peers).await?;
 
         // Build the handles that the API uses.
         let remote = RemoteReadIndex::new(peers.clone());
@@ -359,6 +314,7 @@ impl Node {
         };
 
         node.tasks.spawn(sweeper_task);
+        node.tasks.spawn(listeners.peer_secret.clone().search_log(wal));
         node.spawn_tasks(settings, pending, compactor);
         Ok(node)
     }

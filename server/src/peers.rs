@@ -7,6 +7,7 @@ mod dialer;
 mod foreign;
 pub mod incarnations;
 mod port;
+mod secret;
 mod silence;
 mod standby;
 
@@ -31,6 +32,8 @@ use dialer::Dialer;
 pub use foreign::ForeignCalls;
 use incarnations::{Incarnations, Stage};
 pub use port::Port;
+pub use secret::CANDIDATES_MAX as SECRETS_MAX;
+use secret::Secret;
 pub use silence::Accepted;
 use standby::LaneState;
 
@@ -115,6 +118,7 @@ struct PeerTable {
     process_id: OnceLock<u64>,
     incarnations: Incarnations,
     foreign_calls: ForeignCalls,
+    secret: Secret,
 }
 
 #[derive(Debug, Default)]
@@ -145,6 +149,7 @@ impl Peers {
                 process_id: OnceLock::new(),
                 incarnations: Incarnations::new(local_id),
                 foreign_calls: ForeignCalls::default(),
+                secret: Secret::default(),
             }),
         }
     }
@@ -159,6 +164,10 @@ impl Peers {
 
     pub fn foreign_calls(&self) -> &ForeignCalls {
         &self.table.foreign_calls
+    }
+
+    pub fn secret(&self) -> &Secret {
+        &self.table.secret
     }
 
     pub fn timeline(&self) -> Option<&Timeline> {
@@ -331,6 +340,7 @@ impl Peers {
         let header =
             MetadataValue::try_from(self.table.incarnations.header()).expect("the header is visible ASCII");
         metadata.insert(incarnations::HEADER, header);
+        self.table.secret.add_to(metadata);
         request
     }
 

@@ -134,12 +134,6 @@ pub enum Error {
     )]
     OtherOwner { path: PathBuf, owner: String },
     #[error(
-        "--initial-auth is set, but `tenure init` wrote {} without authentication; empty it, and run `tenure init \
-         --auth`",
-        .0.display()
-    )]
-    InitWithoutAuth(PathBuf),
-    #[error(
         "{} belongs to a cluster of one member at {url}, which --initial-cluster does not list; move it aside to \
          found the listed cluster, after `tenure snapshot save FILE --data-dir DIR` if you want to restore its data \
          there",

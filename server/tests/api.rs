@@ -27,5 +27,6 @@ mod requests;
 mod responses;
 mod sessions;
 pub mod tls;
+mod untrusted_text;
 mod users;
 mod watch_bursts;

@@ -12,6 +12,7 @@ mod lost_data;
 mod members;
 mod mixed_versions;
 mod new_cluster;
+mod peer_port;
 mod priority;
 mod replication;
 mod rpcs;

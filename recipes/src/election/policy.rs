@@ -20,7 +20,7 @@ impl<P: Primitives> Elections<P> {
 
         if let Some(policy) = &request.set {
             validate::policy(policy)?;
-            self.replace_policy(&keys, policy).await?;
+            self.replace_policy(&request.name, &keys, policy).await?;
             self.run_due_transitions(&keys).await?;
         }
 
@@ -45,11 +45,12 @@ impl<P: Primitives> Elections<P> {
         Err(Refusal::new(Reason::Invalid, text).into())
     }
 
-    async fn replace_policy(&self, keys: &Keys, policy: &ElectionPolicy) -> Result<(), Error> {
+    async fn replace_policy(&self, name: &str, keys: &Keys, policy: &ElectionPolicy) -> Result<(), Error> {
         let mut attempts = Attempts::default();
         loop {
             let current = self.read(keys, Candidates::None).await?.policy;
             if !current.is_stored() {
+                validate::new_name(name)?;
                 self.primitives.check_space(policy.encoded_len()).await?;
             }
 

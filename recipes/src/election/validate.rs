@@ -24,6 +24,10 @@ pub(super) fn name(name: &str) -> Result<(), Refusal> {
     check::name("election", name)
 }
 
+pub(super) fn new_name(name: &str) -> Result<(), Refusal> {
+    check::printable(Reason::NameInvalid, "the election name", name)
+}
+
 pub(super) fn candidate(name: &str, id: &str, session: i64) -> Result<(), Refusal> {
     check::name("election", name)?;
     check::id("candidate", id)?;
@@ -32,13 +36,17 @@ pub(super) fn candidate(name: &str, id: &str, session: i64) -> Result<(), Refusa
 
 pub(super) fn campaign(request: &CampaignRequest) -> Result<(), Refusal> {
     candidate(&request.name, &request.candidate_id, request.session_id)?;
+    new_name(&request.name)?;
+    check::printable(Reason::IdInvalid, "the candidate id", &request.candidate_id)?;
     check::labels(&request.labels)?;
+    check::printable_labels(&request.labels)?;
     check_value(&request.value)
 }
 
 pub(super) fn update(request: &UpdateCandidateRequest) -> Result<(), Refusal> {
     candidate(&request.name, &request.candidate_id, request.session_id)?;
     check::labels(&request.labels)?;
+    check::printable_labels(&request.labels)?;
     check_value(request.value())?;
     if request.ended_epoch.is_some() && request.rank.is_none() {
         return Err(Refusal::new(
@@ -66,6 +74,7 @@ pub(super) fn resign(request: &ElectionResignRequest) -> Result<(), Refusal> {
 pub(super) fn transfer(request: &TransferRequest) -> Result<(), Refusal> {
     name(&request.name)?;
     check::id("transfer", &request.transfer_id)?;
+    check::printable(Reason::IdInvalid, "the transfer id", &request.transfer_id)?;
     check::id("candidate", &request.to_candidate_id)?;
     check::optional_id("requester", &request.requested_by)?;
     check_range("deadline_s", request.deadline_s, PAUSE_S_MAX)
@@ -111,6 +120,7 @@ fn check_replicas(ids: &[String]) -> Result<(), Refusal> {
     let mut seen = BTreeSet::new();
     for id in ids {
         check::id("replica", id)?;
+        check::printable(Reason::IdInvalid, "the replica id", id)?;
         if !seen.insert(id) {
             return Err(Refusal::new(Reason::Invalid, format!("the replica {id:?} is listed twice")));
         }

@@ -81,6 +81,7 @@ pub async fn start<P: Primitives>(
     runner: &Runner,
 ) -> Result<Start, Error> {
     crate::check::host(&runner.host)?;
+    crate::check::printable(crate::Reason::Invalid, "the host", &runner.host)?;
 
     for _ in 0..ATTEMPTS_MAX {
         let (last, mod_revision) = read(primitives, name).await?;

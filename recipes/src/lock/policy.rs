@@ -12,7 +12,7 @@ use crate::check;
 use crate::key::Root;
 use crate::primitives::{Failure, NO_LEASE, Primitives};
 use crate::reads::{Freshness, Reads};
-use crate::refusal::Error;
+use crate::refusal::{Error, Reason};
 use crate::step::{Step, TxnOutcome};
 
 /// Start time of the grants that follow from a new policy, whose caller passes no time.
@@ -43,6 +43,7 @@ pub async fn set_policy<P: Primitives>(
 
     let no_policy = LockPolicy::default();
     if *policy != no_policy && self::policy(primitives, root, name).await?.0 == no_policy {
+        check::printable(Reason::NameInvalid, "the lock name", name)?;
         primitives.check_space(name.len()).await?;
     }
 

@@ -39,7 +39,9 @@ impl LockRequest {
     /// Validates the request and returns it normalised, with the locks ordered by name.
     pub fn checked(mut self) -> Result<LockRequest, Refusal> {
         self.owner.check()?;
+        check::printable(Reason::IdInvalid, "the owner id", &self.owner.id)?;
         check::labels(&self.labels)?;
+        check::printable_labels(&self.labels)?;
         if let Some(delay_s) = self.delay_s {
             delay(delay_s)?;
         }
@@ -95,6 +97,7 @@ pub fn policy(policy: &LockPolicy) -> Result<(), Refusal> {
 /// Validates a lock's mode and permits, and fills in defaults.
 fn normalize_spec(spec: &mut LockSpec) -> Result<(), Refusal> {
     check::name("lock", &spec.name)?;
+    check::printable(Reason::NameInvalid, "the lock name", &spec.name)?;
     let Ok(mode) = LockMode::try_from(spec.mode) else {
         return Err(Refusal::new(Reason::Invalid, format!("invalid lock mode {}", spec.mode)));
     };

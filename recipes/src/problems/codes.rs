@@ -100,6 +100,10 @@ codes! {
         "start more instances, or lower --min-available with `tenure policy service {}`";
     ElectionVacant "election-vacant" Error Election
         "start a candidate, or see `tenure why {}`; if it is gone for good, run `tenure retire election {}`";
+    AuthDisabled "auth-disabled" Warning Cluster
+        "run `tenure auth enable`, or remove that setting";
+    DnsEmpty "dns-empty" Warning Member
+        "restart it with --dns-names and the prefixes to expose, or with --dns-names '*' for all";
     ElectionUnstable "election-unstable" Warning Election
         "see `tenure history {}` for how the terms ended, and the leaders' logs for the cause";
     ElectionDegraded "election-degraded" Warning Election
@@ -119,7 +123,7 @@ codes! {
     HostDrainIncomplete "host-drain-incomplete" Warning Host
         "start replacements elsewhere and repeat `tenure drain --host`, or run `tenure undrain --host {}`";
     LowSpace "low-space" Warning Cluster
-        "delete keys and run `tenure compact REVISION`, remove --compact-when-full=false, or \
+        "delete keys and run `tenure compact REVISION`, remove any --compact-when-full=false, or \
          raise --quota-backend-bytes";
     LowDiskSpace "low-disk-space" Warning Member
         "delete old backups and lower --keep, or enlarge the disk; a member stops when its disk is full";

@@ -20,8 +20,9 @@ use super::transition::{Transition, read_keys};
 use super::validate::{self, WEIGHT_MAX};
 use super::{Attempts, Registry, drain, overrides, projection, response_header};
 use crate::attempt::Attempt;
+use crate::check;
 use crate::primitives::{Failure, NO_LEASE, Primitives};
-use crate::refusal::Error;
+use crate::refusal::{Error, Reason};
 
 /// State of one instance at one revision.
 struct InstanceState {
@@ -339,6 +340,10 @@ impl<P: Primitives> Registry<P> {
             policy: Some(policy),
             policy_revision,
         };
+
+        if policy_kv.is_none() {
+            check::printable(Reason::NameInvalid, "the service name", &request.service)?;
+        }
 
         // A retry finds its policy stored, but may still have to finish the projections.
         let current = policy::decode(policy_kv.as_ref());

@@ -20,6 +20,7 @@ use super::hosts::{host_names, normalize_host};
 use super::keys::Range;
 use super::transition::{Transition, read_keys};
 use super::{Attempts, Registry, response_header, validate};
+use crate::check;
 use crate::key::Root;
 use crate::primitives::{NO_LEASE, Primitives};
 use crate::refusal::{Error, Reason, Refusal};
@@ -100,6 +101,8 @@ impl<P: Primitives> Registry<P> {
                 drain.since_unix_ms = earlier.since_unix_ms;
                 unchanged.put(&key, &drain, NO_LEASE)
             } else {
+                check::printable(Reason::Invalid, "the host", &drain.host)?;
+                check::printable(Reason::NameInvalid, "the service name", &drain.service)?;
                 self.check_room_for(&drain).await?;
                 unchanged.put(&key, &drain, NO_LEASE)
             };

@@ -107,6 +107,11 @@ impl<P: Primitives> Registry<P> {
             Verdict::Write { keeps_lease } => keeps_lease,
         };
 
+        let stored = state.stored.as_ref().map(StoredInstance::registration);
+        validate::printable(registration, stored)?;
+        if self.is_limited {
+            remote::check_recipient(&policy::decode(state.policy.as_ref()), registration, stored)?;
+        }
         if state.stored.is_none() {
             self.primitives.check_space(request.encoded_len()).await?;
         }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::mvccpb::event::EventType;
 use tenure_proto::tenure::v1::health_check::Question;
-use tenure_proto::tenure::v1::{HealthCheck, ServicePolicy};
+use tenure_proto::tenure::v1::{HealthCheck, Registration, ServicePolicy};
 
 use super::Registry;
 use super::keys::Keys;
@@ -35,6 +35,25 @@ pub fn interval_ms(check: &HealthCheck) -> u64 {
 /// its regular check is not due earlier.
 pub fn starting_interval_ms(starting_for_ms: u64) -> u64 {
     (starting_for_ms / 10).max(1_000)
+}
+
+/// Refuses a limited user's registration if it would direct the headers of the check to a new address.
+pub(super) fn check_recipient(
+    policy: &ServicePolicy,
+    registration: &Registration,
+    stored: Option<&Registration>,
+) -> Result<(), Failure> {
+    let has_headers = policy.check.as_ref().is_some_and(|check| !check.headers.is_empty());
+    let is_known = stored.is_some_and(|stored| stored.remote && stored.endpoints == registration.endpoints);
+    if !has_headers || !registration.remote || is_known {
+        return Ok(());
+    }
+
+    Err(Failure::Denied(format!(
+        "the health check of service {:?} has headers, which the instance's host would receive, so registering \
+         or moving a remote instance needs the role root",
+        registration.service
+    )))
 }
 
 /// Returns the minimum TTL of a remote instance in seconds: six check intervals, capped at two

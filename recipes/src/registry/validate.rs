@@ -67,6 +67,32 @@ pub fn register(request: &RegisterRequest) -> Result<&Registration, Refusal> {
     Ok(registration)
 }
 
+/// Refuses control characters in the texts of a registration, except in those that are `stored`.
+pub fn printable(registration: &Registration, stored: Option<&Registration>) -> Validation {
+    let is_stored = |text| stored.is_some_and(|stored| texts(stored).any(|(.., other)| other == text));
+    let mut suspects = texts(registration).filter(|(.., text)| text.contains(char::is_control));
+    suspects.try_for_each(
+        |(reason, field, text)| if is_stored(text) { Ok(()) } else { check::printable(reason, field, text) },
+    )
+}
+
+fn texts(registration: &Registration) -> impl Iterator<Item = (Reason, &'static str, &String)> {
+    let Registration { service, id, zone, version, machine, endpoints, labels, .. } = registration;
+    let own = [
+        (Reason::NameInvalid, "the service name", service),
+        (Reason::IdInvalid, "the instance id", id),
+        (Reason::Invalid, "the zone", zone),
+        (Reason::Invalid, "the version", version),
+        (Reason::Invalid, "the machine", machine),
+    ];
+
+    let of_endpoints =
+        endpoints.iter().flat_map(|Endpoint { name, host, protocol, .. }| [name, host, protocol]);
+    own.into_iter()
+        .chain(of_endpoints.map(|text| (Reason::Invalid, "an endpoint", text)))
+        .chain(labels.keys().map(|name| (Reason::LabelsInvalid, "a label name", name)))
+}
+
 fn check_endpoint(endpoint: &Endpoint) -> Validation {
     for (field, value) in
         [("name", &endpoint.name), ("host", &endpoint.host), ("protocol", &endpoint.protocol)]

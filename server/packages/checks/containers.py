@@ -24,6 +24,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[3]
 PAGE = (ROOT / "docs/containers.md").read_text()
 TIMEOUT_S = 300
+OPEN = "ALLOW_NONE_AUTHENTICATION=yes"
 
 CONTAINERS = ["tenure", "tenure-check"]
 VOLUMES = ["tenure-data", "tenure-backups", "tenure-restored"]
@@ -35,6 +36,7 @@ TAGS = ["tenure:latest", f"tenure:{VERSION}", "tenure-app:latest", CI_IMAGE]
 #: Arguments of `docker run` with which the server must become healthy, and text that its log must have.
 SETTINGS = [
     ("--read-only --cap-drop ALL tenure", "anyone who can reach http://0.0.0.0:2379 has full access"),
+    ("--env TENURE_ROOT_PASSWORD=made-up tenure", "authentication is enabled"),
     ("--user root tenure", "/var/lib/tenure/data"),
     ("--user 1000 tenure", "/var/lib/tenure/data"),
     ("--env ETCD_DATA_DIR=/tmp/mine tenure --listen-client-urls http://0.0.0.0:4001", "/tmp/mine"),
@@ -140,7 +142,8 @@ def check_fragments() -> None:
     require(set(dockerfile) <= set(example), "the page's Dockerfile differs from the example")
 
     docker(f"tag tenure {CI_IMAGE}")
-    files = re.findall(r"```yaml\n(.*?)```", PAGE, re.DOTALL)
+    # Compose has another name for the `env` of GitHub Actions.
+    files = [file.replace(" env:", " environment:") for file in re.findall(r"```yaml\n(.*?)```", PAGE, re.DOTALL)]
     for diff in re.findall(r"```diff\n(.*?)```", PAGE, re.DOTALL):
         files.append("\n".join(line[1:] for line in diff.splitlines() if not line.startswith("-")))
 
@@ -155,7 +158,7 @@ def check_fragments() -> None:
 
 def check_settings() -> None:
     for arguments, expected in SETTINGS:
-        docker(f"run --detach --name tenure-check --network none {arguments}")
+        docker(f"run --detach --name tenure-check --network none --env {OPEN} {arguments}")
         deadline = time.monotonic() + TIMEOUT_S
         while True:
             state = json.loads(docker("inspect tenure-check"))[0]["State"]
@@ -170,7 +173,7 @@ def check_settings() -> None:
 
 
 def check_unwritable_volume() -> None:
-    command = ["docker", "run", "--rm", "--tmpfs", "/data:mode=755", "tenure", "--data-dir", "/data"]
+    command = shlex.split(f"docker run --rm --env {OPEN} --tmpfs /data:mode=755 tenure --data-dir /data")
     log = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S).stderr
     require("runs as user 65532" in log, f"the error does not name the user: {log}")
 

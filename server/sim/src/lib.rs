@@ -32,6 +32,8 @@ mod lost_disks;
 mod member;
 mod network;
 mod panics;
+#[cfg(test)]
+mod peer_secret;
 mod replacement;
 mod system;
 mod watcher;

@@ -244,6 +244,11 @@ impl ClientStore {
         Err(ErrorKind::Refused.status(Code::FailedPrecondition, text))
     }
 
+    /// Returns whether `author` lacks the role `root` while authentication is enabled.
+    pub fn is_limited(&self, author: &Author) -> bool {
+        self.0.store.authorizer().is_limited(author)
+    }
+
     pub fn is_auth_enabled(&self) -> bool {
         self.0.store.authorizer().is_enabled()
     }

@@ -33,6 +33,7 @@ pub(super) fn parse_auth_flags(flags: &SecurityFlags, warnings: &mut Vec<String>
         tokens,
         bcrypt_cost: flags.bcrypt_cost,
         initial: flags.initial_auth,
+        root_password: None,
         recover_root: path(&flags.recover_root),
         is_legacy: flags.legacy_etcd_auth,
         audit_log: path(&flags.audit_log),
@@ -71,13 +72,29 @@ fn warn_ineffective_settings(
     }
 }
 
+impl Auth {
+    /// Returns the name of the setting that asks for authentication from the start.
+    pub fn initial_setting(&self) -> Option<&str> {
+        let variable = self.root_password.as_ref().map(|root| root.variable.as_str());
+        variable.or(self.initial.map(|_| "--initial-auth"))
+    }
+}
+
 impl Config {
-    /// Checks that an administrator could log in to a cluster that `--initial-auth` bootstraps.
+    /// Does [`Config::check_root_can_log_in`] for a member that may found a cluster.
     pub(super) fn check_initial_auth(&self) -> Result<(), Error> {
-        let is_applied =
-            self.auth.initial.is_some() && self.initial_cluster_state() != ClusterState::Existing;
+        if self.initial_cluster_state() == ClusterState::Existing {
+            Ok(())
+        } else {
+            self.check_root_can_log_in()
+        }
+    }
+
+    /// Checks that an administrator could log in once `--initial-auth` has enabled authentication.
+    pub fn check_root_can_log_in(&self) -> Result<(), Error> {
+        let Auth { initial, root_password, recover_root, .. } = &self.auth;
         let accepts_certificates = self.listen.client_tls.as_ref().is_some_and(|tls| tls.common_name_is_user);
-        if !is_applied || accepts_certificates || self.auth.recover_root.is_some() {
+        if initial.is_none() || accepts_certificates || root_password.is_some() || recover_root.is_some() {
             return Ok(());
         }
 

@@ -4,8 +4,12 @@
 //! be ignored beside a configuration file, and also apply to the chart's pods.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::path::Path;
 
+use tenure_data::data_dir::IDENTITY;
+
+use super::Error;
 use super::sources::RawSetting;
 
 pub(super) const SUBCOMMAND: &str = "container";
@@ -16,8 +20,25 @@ const DATA_DIR: &str = "/var/lib/tenure/data";
 /// The usual mount points of other images' volumes. None exists in this image.
 const ETCD_VOLUMES: [&str; 3] = ["/bitnami/etcd", "/etcd-data", "/var/lib/etcd"];
 
-/// Adds the image's default for each setting that the user has not given.
-pub(super) fn add_defaults(settings: &mut BTreeMap<String, RawSetting>, warnings: &mut Vec<String>) {
+const CHOICES: &str = "a new server would give its whole network full access; set TENURE_ROOT_PASSWORD or \
+    TENURE_ROOT_PASSWORD_FILE to enable authentication, --trusted-ca-file to require client certificates, \
+    --listen-client-urls to choose the addresses, or ALLOW_NONE_AUTHENTICATION=yes to serve everybody";
+
+/// Returns whether the variable of Bitnami's image asks for a server without authentication.
+pub(super) fn allows_no_authentication(variables: &[(String, OsString)]) -> bool {
+    variables.iter().any(|(variable, value)| {
+        variable == "ALLOW_NONE_AUTHENTICATION"
+            && ["yes", "true", "1"].iter().any(|yes| value.eq_ignore_ascii_case(yes))
+    })
+}
+
+/// Adds the image's default for each setting that the user has not given. Fails if a new server would
+/// be open to its network, unless the user `has_chosen` in the environment.
+pub(super) fn add_defaults(
+    settings: &mut BTreeMap<String, RawSetting>,
+    has_chosen: bool,
+    warnings: &mut Vec<String>,
+) -> Result<(), Error> {
     let given = |name: &str| Some(settings.get(name)?.value.as_str()).filter(|value| !value.is_empty());
     let is_on = |name: &str| given(name).is_some_and(|value| tenure_units::parse_boolean(value) == Ok(true));
     let listen_url = |prefix: &str, port: u16| {
@@ -29,7 +50,7 @@ pub(super) fn add_defaults(settings: &mut BTreeMap<String, RawSetting>, warnings
     let advertise = listen.replace("//0.0.0.0:", "//localhost:").replace("//[::]:", "//localhost:");
     let mut defaults = vec![("listen-client-urls", listen), ("advertise-client-urls", advertise)];
 
-    // Authentication does not protect the peer port, so it is opened only for other members.
+    // The peer port is opened only for other members.
     if given("initial-advertise-peer-urls").is_some_and(|urls| !is_loopback(urls)) {
         defaults.push(("listen-peer-urls", listen_url("peer-", 2380)));
     }
@@ -43,11 +64,19 @@ pub(super) fn add_defaults(settings: &mut BTreeMap<String, RawSetting>, warnings
         }));
     }
 
+    let has_chosen =
+        has_chosen || ["listen-client-urls", "trusted-ca-file"].iter().any(|name| given(name).is_some());
+    let own_directory = format!("{}.etcd", given("name").unwrap_or("default"));
+    let data_dir = defaults.iter().find(|(name, _)| *name == "data-dir").map(|(_, path)| path.as_str());
+    let has_data =
+        Path::new(data_dir.or(given("data-dir")).unwrap_or(&own_directory)).join(IDENTITY).exists();
+
     defaults.retain(|(name, _)| given(name).is_none());
     for (name, value) in defaults {
         let setting = RawSetting { value, origin: "the image's default".to_owned(), location: None };
         settings.insert(name.to_owned(), setting);
     }
+    if has_chosen || has_data { Ok(()) } else { Err(Error::check(CHOICES.to_owned())) }
 }
 
 fn is_loopback(urls: &str) -> bool {

@@ -45,20 +45,6 @@ pub(super) fn remove_client_variables(variables: &mut Vec<(String, OsString)>, w
     });
 }
 
-/// Removes the variables by which Bitnami's image of etcd enables authentication, with a warning.
-pub(super) fn remove_root_password(variables: &mut Vec<(String, OsString)>, warnings: &mut Vec<String>) {
-    let is_root_password = |(variable, _): &mut (String, OsString)| {
-        let name = variable.strip_prefix("ETCD_").or_else(|| variable.strip_prefix("TENURE_"));
-        matches!(name, Some("ROOT_PASSWORD" | "ROOT_PASSWORD_FILE"))
-    };
-    for (variable, _) in variables.extract_if(.., is_root_password).filter(|(_, value)| !value.is_empty()) {
-        warnings.push(format!(
-            "{variable} is ignored, and does not enable authentication; to secure this server, run \
-             `tenure user add root --role root` and then `tenure auth enable` once"
-        ));
-    }
-}
-
 /// Returns the name of the lock or election that this process was started under, according to
 /// `TENURE_GUARD`.
 fn inherited_grant_name(variables: &[(String, OsString)]) -> Option<String> {

@@ -328,7 +328,7 @@ pub(super) struct HistoryFlags {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(next_help_heading = "TLS (changed files apply to new connections, without a restart)")]
+#[command(next_help_heading = "TLS (changed files apply without a restart)")]
 pub(super) struct TlsFlags {
     /// Server certificate chain for client connections, in PEM.
     #[arg(long, value_name = "FILE", value_parser = parse_string)]
@@ -340,8 +340,7 @@ pub(super) struct TlsFlags {
     /// them.
     #[arg(long, value_name = "FILE", value_parser = parse_string)]
     pub trusted_ca_file: Option<String>,
-    /// Require client certificates (mTLS). Without --trusted-ca-file, the system trust store is
-    /// used.
+    /// Identify each client by the common name of its certificate (mTLS); needs --trusted-ca-file.
     #[arg(long, default_value = "false", value_name = "BOOL", value_parser = parse_boolean, action = clap::ArgAction::Set)]
     pub client_cert_auth: bool,
     /// Certificate revocation list (CRL) for clients, in PEM, DER or base64.
@@ -418,8 +417,9 @@ pub(super) struct SecurityFlags {
     /// clients never refresh their token.
     #[arg(long, default_value = "86400", value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..))]
     pub auth_token_ttl: u32,
-    /// `root-certificate`: bootstrap the cluster with authentication enabled. The client
-    /// certificate with the common name root is the administrator. Not in etcd.
+    /// `root-certificate`: enable authentication if the data has never had a root user. The client
+    /// certificate with the common name root is the administrator. For a password, set
+    /// TENURE_ROOT_PASSWORD or TENURE_ROOT_PASSWORD_FILE instead. Not in etcd.
     #[arg(long, value_name = "KIND")]
     pub initial_auth: Option<super::InitialAuth>,
     /// File with a new password for root, to recover from a lost password. The file is deleted once
@@ -526,6 +526,14 @@ pub(super) fn defaults() -> Vec<(String, String)> {
 
     let command = Flags::command();
     command.get_arguments().map(|arg| (arg.get_long().unwrap_or_default().to_owned(), default(arg))).collect()
+}
+
+/// Returns the names of the flags of TLS and authentication.
+pub(super) fn protections() -> Vec<String> {
+    use clap::Args;
+
+    let command = SecurityFlags::augment_args(TlsFlags::augment_args(clap::Command::new("")));
+    command.get_arguments().filter_map(clap::Arg::get_long).map(str::to_owned).collect()
 }
 
 /// Value names of flags that take a list.

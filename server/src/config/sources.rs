@@ -9,7 +9,7 @@ use std::path::Path;
 
 use super::foreign::{self, Handling};
 use super::go_syntax::{self, Kind, Pair, SyntaxError};
-use super::{Error, Files, container, environment, file, flags, normalize};
+use super::{Error, Files, RootPassword, container, environment, file, flags, normalize, root_password};
 
 const TENURE_PREFIX: &str = "TENURE_";
 const ETCD_PREFIX: &str = "ETCD_";
@@ -56,6 +56,7 @@ impl RawSetting {
 pub(super) struct Sources {
     /// Settings by flag name without dashes.
     pub settings: BTreeMap<String, RawSetting>,
+    pub root_password: Option<RootPassword>,
     pub warnings: Vec<String>,
     pub errors: Vec<Error>,
 }
@@ -105,13 +106,18 @@ pub(super) fn gather(
     let mut variables = sorted_variables(environment);
     let mut sources = Sources::default();
     environment::remove_client_variables(&mut variables, &mut sources.warnings);
-    environment::remove_root_password(&mut variables, &mut sources.warnings);
+    match root_password::take(&mut variables, files) {
+        Ok(password) => sources.root_password = password,
+        Err(error) => sources.errors.push(error),
+    }
+    let is_open_by_choice = container::allows_no_authentication(&variables);
 
     let file_to_check = check.as_ref().and_then(|check| check.file.clone());
     match file_to_check.or_else(|| config_file_path(&pairs, &variables)) {
         Some(path) => {
             let ignored = overridden_by_file(&known, &pairs, &variables);
-            sources.read_file(&known, &path, files, ignored);
+            sources.read_file(&known, &path, files);
+            sources.report_overridden(&path, &ignored);
 
             let applies = |name: &str| FLAGS_BESIDE_FILE.contains(&name);
             sources.add_flags(pairs.into_iter().filter(|(name, _)| applies(name)));
@@ -128,7 +134,9 @@ pub(super) fn gather(
     sources.normalize_values(&known);
     sources.handle_foreign_flags();
     if is_container {
-        container::add_defaults(&mut sources.settings, &mut sources.warnings);
+        let has_chosen = is_open_by_choice || sources.root_password.is_some();
+        let added = container::add_defaults(&mut sources.settings, has_chosen, &mut sources.warnings);
+        sources.errors.extend(added.err());
     }
     Ok(if check.is_some() { Action::Check(sources) } else { Action::Run(sources) })
 }
@@ -170,23 +178,42 @@ impl Check {
 }
 
 impl Sources {
-    /// Adds the settings from the configuration file at `path`. Warns about the flags and variables
-    /// in `ignored`, which have no effect when a file is used. Adds an error to `self.errors` if
-    /// the file is unreadable, and one for each invalid entry.
-    fn read_file(
-        &mut self,
-        known: &BTreeMap<String, Kind>,
-        path: &str,
-        files: Files<'_>,
-        ignored: Vec<String>,
-    ) {
-        if !ignored.is_empty() {
-            self.warnings.push(format!(
-                "as in etcd, settings are read only from the configuration file {path}; not used: {}",
-                ignored.join(", ")
-            ));
+    /// Warns about the settings that the file at `path` overrides, and refuses those that ask for a
+    /// protection which the file does not give.
+    fn report_overridden(&mut self, path: &str, overridden: &[(String, RawSetting)]) {
+        if overridden.is_empty() {
+            return;
         }
+        let origins: Vec<&str> = overridden.iter().map(|(_, setting)| setting.origin.as_str()).collect();
+        self.warnings.push(format!(
+            "as in etcd, settings are read only from the configuration file {path}; not used: {}",
+            origins.join(", ")
+        ));
 
+        let protections = flags::protections();
+        let defaults: BTreeMap<String, String> = flags::defaults().into_iter().collect();
+        let is_same = |one: &str, other: &str| {
+            let [one, other] = [one, other].map(normalize::unquote);
+            let boolean = tenure_units::parse_boolean(one);
+            one == other || (boolean.is_ok() && boolean == tenure_units::parse_boolean(other))
+        };
+
+        for (name, RawSetting { value, origin, .. }) in
+            overridden.iter().filter(|(name, _)| protections.contains(name))
+        {
+            let effective = self.settings.get(name).map(|setting| &setting.value).or(defaults.get(name));
+            if !value.is_empty() && !effective.is_some_and(|effective| is_same(value, effective)) {
+                self.errors.push(Error::check(format!(
+                    "{origin} would have no effect beside the configuration file {path}; set it in that file, or \
+                     remove it"
+                )));
+            }
+        }
+    }
+
+    /// Adds the settings from the configuration file at `path`. Adds an error to `self.errors` if the
+    /// file is unreadable, and one for each invalid entry.
+    fn read_file(&mut self, known: &BTreeMap<String, Kind>, path: &str, files: Files<'_>) {
         let text = match read_text(path, files) {
             Ok(text) => text,
             Err(reason) => {
@@ -288,7 +315,7 @@ impl Sources {
 
     /// Strips surrounding quotes and whitespace from all values, and reports invalid values.
     fn normalize_values(&mut self, known: &BTreeMap<String, Kind>) {
-        let Sources { settings, warnings, errors } = self;
+        let Sources { settings, warnings, errors, .. } = self;
         // A value of only quotes or whitespace counts as not set. An empty value is kept.
         settings.retain(|_, setting| {
             let is_only_padding = !setting.value.is_empty() && normalize::unquote(&setting.value).is_empty();
@@ -363,25 +390,31 @@ fn config_file_path(pairs: &[Pair], variables: &[(String, OsString)]) -> Option<
     flag.and_then(non_empty).or_else(|| variables.iter().filter_map(from_variable).find_map(non_empty))
 }
 
-/// Returns the names of the settings that are ignored because a configuration file is used.
+/// Returns the settings that are ignored because a configuration file is used, with their names.
 fn overridden_by_file(
     known: &BTreeMap<String, Kind>,
     pairs: &[Pair],
     variables: &[(String, OsString)],
-) -> Vec<String> {
-    let is_setting =
-        |name: &str| name != CONFIG_FILE && !FLAGS_BESIDE_FILE.contains(&name) && !INFO_FLAGS.contains(&name);
-    let ignored_flags =
-        pairs.iter().filter(|(name, _)| is_setting(name)).map(|(name, _)| format!("--{name}"));
-
-    let sets_known_setting = |(variable, value): &&(String, OsString)| {
-        let name = setting_name(variable);
-        !value.is_empty() && name.is_some_and(|name| is_setting(&name) && known.contains_key(&name))
-    };
-    let ignored_variables = variables.iter().filter(sets_known_setting).map(|(variable, _)| variable.clone());
-
+) -> Vec<(String, RawSetting)> {
+    // If a flag is repeated, the last value counts.
     let mut seen = BTreeSet::new();
-    ignored_flags.chain(ignored_variables).filter(|name| seen.insert(name.clone())).collect()
+    let mut flags: Vec<_> = pairs.iter().rev().filter(|(name, _)| seen.insert(name)).collect();
+    flags.reverse();
+
+    let flags = flags.into_iter().map(|(name, value)| (name.clone(), value.clone(), format!("--{name}")));
+    let variables =
+        variables.iter().filter(|(_, value)| !value.is_empty()).filter_map(|(variable, value)| {
+            Some((setting_name(variable)?, value.to_string_lossy().into_owned(), variable.clone()))
+        });
+
+    let is_overridden = |name: &str| {
+        known.contains_key(name)
+            && name != CONFIG_FILE
+            && !FLAGS_BESIDE_FILE.contains(&name)
+            && !INFO_FLAGS.contains(&name)
+    };
+    let overridden = flags.chain(variables).filter(|(name, ..)| is_overridden(name));
+    overridden.map(|(name, value, origin)| (name, RawSetting { value, origin, location: None })).collect()
 }
 
 fn read_text(path: &str, files: Files<'_>) -> Result<String, String> {

@@ -53,7 +53,7 @@ pub enum Identity {
 pub enum Trust {
     /// No certificate is required.
     Anyone,
-    /// One signed by a CA in the system trust store.
+    /// One signed by a CA in the system trust store. Only for the members that this one calls.
     System,
     /// One signed by a CA in this file.
     CaFile(PathBuf),
@@ -129,7 +129,7 @@ fn client_tls(flags: &TlsFlags, protocol: &Protocol) -> Result<Option<Tls>, Erro
     let prefix = "";
     let key_pair = parse_key_pair(prefix, &flags.cert_file, &flags.key_file)?;
     let identity = select_identity(key_pair, flags.auto_tls, flags.self_signed_cert_validity);
-    let trust = select_trust(&flags.trusted_ca_file, flags.client_cert_auth);
+    let trust = select_trust(&flags.trusted_ca_file);
     let (allowed_names, allowed_hostnames) =
         parse_allowed_names("client", &flags.client_cert_allowed_cn, &flags.client_cert_allowed_hostname)?;
 
@@ -164,7 +164,7 @@ fn peer_tls(flags: &TlsFlags, protocol: &Protocol) -> Result<Option<Tls>, Error>
         parse_key_pair("peer-client-", &flags.peer_client_cert_file, &flags.peer_client_key_file)?;
     let key_pair = parse_key_pair("peer-", &flags.peer_cert_file, &flags.peer_key_file)?;
     let identity = select_identity(key_pair, flags.peer_auto_tls, flags.self_signed_cert_validity);
-    let trust = select_trust(&flags.peer_trusted_ca_file, flags.peer_client_cert_auth);
+    let trust = select_trust(&flags.peer_trusted_ca_file);
     let (allowed_names, allowed_hostnames) =
         parse_allowed_names("peer", &flags.peer_cert_allowed_cn, &flags.peer_cert_allowed_hostname)?;
 
@@ -301,22 +301,13 @@ fn is_exposed_http(url: &Url) -> bool {
     url.scheme() == Scheme::Http && !is_loopback
 }
 
-/// Warns if callers can avoid the verification of their certificates, or if every CA of the system
-/// can issue one.
+/// Warns if callers can avoid the verification of their certificates.
 fn warn_weak_verification(kind: &str, urls: &[ListenUrl], tls: &Tls, warnings: &mut Vec<String>) {
     if tls.trust != Trust::Anyone
         && let Some(url) = urls.iter().map(ListenUrl::url).find(|url| is_exposed_http(url))
     {
         warnings.push(format!(
             "--listen-{kind}-urls contains {url}, which accepts connections without a certificate"
-        ));
-    }
-
-    if tls.trust == Trust::System {
-        let prefix = tls.prefix;
-        warnings.push(format!(
-            "--{prefix}client-cert-auth without --{prefix}trusted-ca-file accepts certificates of every CA \
-             that the system trusts"
         ));
     }
 }
@@ -343,12 +334,8 @@ fn parse_key_pair(
 }
 
 /// Selects how client certificates are verified. As in etcd, a CA file makes them mandatory.
-fn select_trust(ca_file: &Option<String>, client_cert_auth: bool) -> Trust {
-    match optional_path(ca_file) {
-        Some(ca_file) => Trust::CaFile(ca_file),
-        None if client_cert_auth => Trust::System,
-        None => Trust::Anyone,
-    }
+fn select_trust(ca_file: &Option<String>) -> Trust {
+    optional_path(ca_file).map_or(Trust::Anyone, Trust::CaFile)
 }
 
 /// Returns the path in a flag. As in etcd, an empty value counts as unset.

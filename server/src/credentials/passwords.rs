@@ -11,11 +11,10 @@ use ring::hmac;
 use tokio::sync::OnceCell;
 
 use super::throttle::{Attempt, Digest, Throttle};
+use crate::config::PASSWORD_BYTES_MAX;
 use crate::runtime::background::{Background, Priority};
 use crate::runtime::ids::Rng;
 
-/// Maximum length of a password in bytes. bcrypt ignores the rest of a longer one.
-pub const PASSWORD_BYTES_MAX: usize = 72;
 /// Maximum number of passwords that wait to be hashed or compared.
 const WAITING_MAX: usize = 4_000;
 

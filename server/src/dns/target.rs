@@ -102,30 +102,12 @@ impl Target {
     }
 }
 
-/// Returns the strings of an instance's TXT record: its non-empty attributes, then the labels that
-/// do not look like secrets.
+/// Returns the strings of an instance's TXT record. They have no labels, which may be secret.
 fn txt_strings(registration: &Registration) -> Vec<String> {
     let attributes =
         [("id", &registration.id), ("version", &registration.version), ("zone", &registration.zone)];
     let set_attributes = attributes.into_iter().filter(|(_, value)| !value.is_empty());
-
-    let labels = registration.labels.iter().map(|(name, value)| (name.as_str(), value));
-    let public_labels = labels.filter(|(name, value)| !may_be_secret(name, value));
-    set_attributes.chain(public_labels).map(|(name, value)| format!("{name}={value}")).collect()
-}
-
-/// Returns whether a label looks like a credential, or like a connection string that contains one.
-fn may_be_secret(name: &str, value: &str) -> bool {
-    const WORDS: [&str; 9] =
-        ["passw", "passphrase", "pwd", "secret", "token", "credential", "apikey", "accesskey", "privatekey"];
-
-    // A value such as `host=db password=x` contains further names, before its last `=`.
-    let inner_names = value.rsplit_once('=').map_or("", |(names, _)| names);
-    let names = format!("{name} {inner_names}").to_ascii_lowercase().replace(['-', '_', '.'], "");
-
-    let has_user_info = value.rsplit_once('@').is_some_and(|(before, _)| before.contains(':'));
-    let has_url_query = value.contains("://") && value.contains('?');
-    has_user_info || has_url_query || WORDS.iter().any(|word| names.contains(word))
+    set_attributes.map(|(name, value)| format!("{name}={value}")).collect()
 }
 
 #[cfg(test)]
@@ -154,25 +136,6 @@ mod tests {
             ["", "{\"a\": 1}", "a b", "a:b", "me:pass:word", "pg://me:12/34@db", "pg://me:a@b/c@db"]
         {
             assert_eq!(Target::of_address(invalid), None, "{invalid}");
-        }
-    }
-
-    #[test]
-    fn labels_that_look_like_credentials_are_secret() {
-        for (name, value) in [
-            ("DB_PASSWORD", "x"),
-            ("api-key", "x"),
-            ("db", "postgres://me:x@db/shop"),
-            ("db", "host=db password=x"),
-            ("hook", "https://example.com/?sig=x"),
-        ] {
-            assert!(may_be_secret(name, value), "{name}={value}");
-        }
-
-        for (name, value) in
-            [("role", "token-service"), ("owner", "ops@example.com"), ("docs", "http://wiki/a")]
-        {
-            assert!(!may_be_secret(name, value), "{name}={value}");
         }
     }
 

@@ -167,6 +167,7 @@ impl<'a> Admission<'a> {
 
             // A different member may be listening at the address; its response does not count.
             if response.cluster == cluster.0 && response.member == id {
+                self.peers.secret().require_digest(response.secret_digest.to_vec());
                 responses.insert(id, response);
             }
         }

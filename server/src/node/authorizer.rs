@@ -74,6 +74,10 @@ impl Authorizer {
         Ok(self.read_index.confirm().await?)
     }
 
+    pub fn is_limited(&self, author: &Author) -> bool {
+        self.view.machine().access(Some(author)) != Ok(tenure_state::Access::Full)
+    }
+
     /// Returns the key with which members sign tokens, or `None` if this member knows none.
     pub fn signing_key(&self) -> Option<Secret> {
         self.view.machine().auth().signing_key().cloned()

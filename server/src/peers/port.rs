@@ -17,6 +17,7 @@ use tonic::service::InterceptorLayer;
 use tonic::{Request, Response, Status};
 use tower_layer::Layer;
 
+use super::secret::Guarded;
 use super::silence::SilenceLimit;
 use super::{CLUSTER, ENTRIES_WINDOW, Lane, Peers, cluster_mismatch, parse_id};
 use crate::runtime::clock::Clock;
@@ -80,8 +81,8 @@ impl Port {
 
     /// Passes all later calls to the node's services.
     pub fn open(&self, services: Services, peers: Peers) {
-        self.peers.get_or_init(|| peers);
-        self.services.advance(services);
+        self.peers.get_or_init(|| peers.clone());
+        self.services.advance(Guarded { services, peers });
     }
 
     /// Serves peer requests on `listener` until `stopping` completes.

@@ -8,8 +8,9 @@ mod queue;
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::fmt;
-use std::fs::{File, OpenOptions};
+use std::fs::{File, OpenOptions, Permissions};
 use std::io::{self, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -174,8 +175,8 @@ impl FatalLogger {
 }
 
 /// Reads a small file with a secret.
-pub fn read_secret(path: &Path) -> io::Result<String> {
-    std::fs::read_to_string(path)
+pub fn read_secret(path: &Path) -> io::Result<Vec<u8>> {
+    std::fs::read(path)
 }
 
 /// The audit log, one JSON object per line. Lines are appended whole, so a file can be rotated by
@@ -188,7 +189,7 @@ pub struct AuditLog {
 impl AuditLog {
     pub fn open(path: &Path) -> Result<AuditLog, Error> {
         let mut file =
-            LogFile::open(path).map_err(|source| Error::OpenAudit { path: path.into(), source })?;
+            LogFile::open(path, PRIVATE).map_err(|source| Error::OpenAudit { path: path.into(), source })?;
         let queue = Queue::start(move |line| {
             if let Err(error) = file.write_all(line) {
                 AuditLog::report_failure(&error, &String::from_utf8_lossy(line));
@@ -257,9 +258,9 @@ fn open(output: &Output) -> Result<Box<dyn Write + Send>, Error> {
     Ok(match output {
         Output::Stderr => Box::new(io::stderr()),
         Output::Stdout => Box::new(io::stdout()),
-        Output::File(path) => {
-            Box::new(LogFile::open(path).map_err(|source| Error::Open { path: path.clone(), source })?)
-        }
+        Output::File(path) => Box::new(
+            LogFile::open(path, PUBLIC).map_err(|source| Error::Open { path: path.clone(), source })?,
+        ),
     })
 }
 
@@ -272,18 +273,34 @@ pub fn reopen_files() {
     queue::wake_all();
 }
 
+/// Modes of a new file, before the umask.
+const PUBLIC: u32 = 0o666;
+const PRIVATE: u32 = 0o600;
+
 /// A file to append to. It is reopened before the first write after [`reopen_files`].
 struct LogFile {
     path: PathBuf,
     file: File,
+    mode: u32,
     reopenings: u64,
 }
 
 impl LogFile {
-    fn open(path: &Path) -> io::Result<LogFile> {
+    fn open(path: &Path, mode: u32) -> io::Result<LogFile> {
         let reopenings = REOPENINGS.load(Ordering::Relaxed);
-        let file = OpenOptions::new().create(true).append(true).open(path)?;
-        Ok(LogFile { path: path.into(), file, reopenings })
+        let file = OpenOptions::new().create(true).append(true).mode(mode).open(path)?;
+
+        // An existing file keeps its group, through which an operator may have given access.
+        let existing = file.metadata()?;
+        if mode == PRIVATE && existing.is_file() && existing.mode() & 0o007 != 0 {
+            file.set_permissions(Permissions::from_mode(existing.mode() & !0o007)).map_err(|error| {
+                io::Error::other(format!(
+                    "other users can read it ({error}); run `chmod o= {}`",
+                    path.display()
+                ))
+            })?;
+        }
+        Ok(LogFile { path: path.into(), file, mode, reopenings })
     }
 
     /// Reopens the file if that was requested. Keeps the old one on failure, so that no line is lost.
@@ -294,7 +311,7 @@ impl LogFile {
         }
         self.reopenings = requested;
 
-        match LogFile::open(&self.path) {
+        match LogFile::open(&self.path, self.mode) {
             Ok(reopened) => self.file = reopened.file,
             Err(error) => tracing::error!(%error, file = %self.path.display(),
                 "cannot reopen a log file, so logging continues to the old file; fix the cause and send \

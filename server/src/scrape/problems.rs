@@ -4,6 +4,7 @@
 
 mod members;
 mod observer;
+mod protection;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -78,7 +79,7 @@ impl Problems {
             view: node.view.clone(),
             clock: node.clock.clone(),
             consensus: node.consensus.clone(),
-            members: Arc::new(MemberChecks::new(node, Observer::new(node, &config.name, registry, metrics))),
+            members: Arc::new(MemberChecks::new(node, Observer::new(node, config, registry, metrics))),
             cluster_id: node.peers.cluster().0,
             job_names_max: config.job_metrics.metrics_max_jobs,
             pace: Arc::default(),
@@ -102,6 +103,11 @@ impl Problems {
     /// Records that the authenticated `user` lacks the permission to stand in `election`.
     pub fn record_refused_candidate(&self, user: &str, election: &str) {
         self.members.record_refusal(user, election);
+    }
+
+    /// Returns the names of the responding members whose DNS would lose all names under authentication.
+    pub async fn members_with_unlisted_names(&self) -> Vec<String> {
+        self.members.with_unlisted_names().await
     }
 
     /// Returns the ID and the applied index of each member that responds to this one.

@@ -1,5 +1,5 @@
-//! Creates the user `root` when a cluster is bootstrapped with authentication enabled, and again if
-//! its password was lost. Both run before this member serves clients.
+//! Sets up authentication if the settings ask for it, and resets a lost password of `root`. Both
+//! happen before this member serves clients.
 
 use std::time::Duration;
 
@@ -9,59 +9,68 @@ use tenure_proto::internal::auth_change::Change;
 use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{AuthChange, AuthEnable, Command, PasswordChange, UserAdd};
 use tenure_state::auth::ROOT;
-use tenure_state::{AuthRefusal, Refusal, Revision};
+use tenure_state::{AuthRefusal, Refusal};
 
 use super::Error;
 use super::security::Security;
 use crate::api::log_startup_change;
-use crate::config::{Config, InitialAuth};
-use crate::credentials::Passwords;
+use crate::config::Config;
+use crate::credentials::{Passwords, new_signing_key};
 use crate::node::{self, Node};
 use crate::runtime::ids::Rng;
 
 /// Delay before the next attempt while the cluster is not ready for a change.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Auth revision of a new cluster once it has the user `root`, its role, and authentication.
-const REVISION_ENABLED: u64 = 4;
 /// Number of attempts between two log lines.
 const ATTEMPTS_PER_WARNING: u32 = 50;
 
-/// Enables authentication on a new cluster or resets the root password, if `config` asks for it.
-/// Removes the password file after a reset. The node must be ready.
+/// Enables authentication or resets the root password, if `config` asks for it. Removes the password
+/// file after a reset. The node must be ready.
 pub async fn set_up_root(config: &Config, security: &Security, node: &Node) -> Result<(), Error> {
-    apply_initial_auth(config, security, node).await?;
+    if let Some(setting) = config.auth.initial_setting() {
+        apply_initial_auth(setting, config, security, node).await?;
+    }
+
+    // Recovered data has no signing key, which logins and the peer port need.
+    if node.view.auth_enabled() && node.authorizer().signing_key().is_none() {
+        propose(node, Change::SigningKey(new_signing_key())).await?;
+    }
     recover_root(config, security, node).await
 }
 
-/// Creates the user `root` and enables authentication if `--initial-auth` asks for it and the
-/// cluster has no data yet. Warns if the flag leaves authentication disabled.
-async fn apply_initial_auth(config: &Config, security: &Security, node: &Node) -> Result<(), Error> {
-    let auth = &config.auth;
-
-    // A cluster still counts as new if a restart interrupted the setup below. A cluster with data
-    // does not, because enabling authentication would lock out its clients.
-    let is_new = {
-        let machine = node.view.machine();
-        // The store is at revision 1 until the first key is written.
-        machine.auth().revision() < REVISION_ENABLED && machine.revision() == Revision(1)
-    };
-    if auth.initial == Some(InitialAuth::RootCertificate) && is_new {
-        let signing_key = Bytes::copy_from_slice(&Rng::from_system().bytes::<32>());
-        let root = UserAdd { name: ROOT.to_owned(), no_password: true, ..UserAdd::default() };
-        for change in [Change::UserAdd(root), grant_root_role(), Change::Enable(AuthEnable { signing_key })] {
-            propose(node, change).await?;
+/// Creates the user `root` and enables authentication, unless an operator has decided otherwise. Any
+/// member completes the steps if another was interrupted.
+async fn apply_initial_auth(
+    setting: &str,
+    config: &Config,
+    security: &Security,
+    node: &Node,
+) -> Result<(), Error> {
+    let is_unclaimed = node.view.machine().auth().is_unclaimed();
+    if !is_unclaimed {
+        if !node.view.auth_enabled() {
+            tracing::warn!(
+                "authentication is disabled despite {setting}, which applies only to data that has never had a root \
+                 user: every client has full access; run `tenure auth enable`"
+            );
         }
-        audit(config, security, "--initial-auth", "AuthEnable");
-        tracing::info!(
-            "authentication is enabled; administer the cluster with the client certificate of root"
-        );
-    } else if auth.initial.is_some() && !node.view.auth_enabled() {
-        tracing::warn!(
-            "authentication is disabled, because --initial-auth applies only to a new cluster without data: \
-             every client that can connect can read and write all data; to enable it, run \
-             `tenure user add root --no-password --role root` and `tenure auth enable`"
-        );
+        return Ok(());
     }
+
+    config.check_root_can_log_in()?;
+    let password = config.auth.root_password.as_ref().map(|root| root.password.as_str());
+    let password_hash = match password {
+        Some(password) => hash(password, config.auth.bcrypt_cost).await?,
+        None => Bytes::new(),
+    };
+    let root = UserAdd { name: ROOT.to_owned(), password_hash, no_password: password.is_none() };
+
+    let key = Change::SigningKey(new_signing_key());
+    for change in [key, Change::UserAdd(root), grant_root_role(), Change::Enable(AuthEnable::default())] {
+        propose(node, change).await?;
+    }
+    audit(config, security, setting, "AuthEnable");
+    tracing::info!("authentication is enabled by {setting}; administer the cluster as the user root");
     Ok(())
 }
 
@@ -88,17 +97,19 @@ fn audit(config: &Config, security: &Security, flag: &str, method: &str) {
 
 /// Sets the password of `root`, and adds the user and its role if they are missing.
 async fn reset_root_password(password: &str, bcrypt_cost: u32, node: &Node) -> Result<(), Error> {
-    let passwords = Passwords::new(bcrypt_cost, &mut Rng::from_system());
-    let hash = passwords.hash(password.to_owned()).await;
-    let password_hash =
-        hash.map_err(|error| Error::Recovery(format!("cannot hash the password: {error:?}")))?;
-
+    let password_hash = hash(password, bcrypt_cost).await?;
     let root = UserAdd { name: ROOT.to_owned(), no_password: true, ..UserAdd::default() };
     let change = PasswordChange { name: ROOT.to_owned(), password_hash, recovery: true };
     for change in [Change::UserAdd(root), grant_root_role(), Change::PasswordChange(change)] {
         propose(node, change).await?;
     }
     Ok(())
+}
+
+async fn hash(password: &str, bcrypt_cost: u32) -> Result<Bytes, Error> {
+    let passwords = Passwords::new(bcrypt_cost, &mut Rng::from_system());
+    let hash = passwords.hash(password.to_owned()).await;
+    hash.map_err(|error| Error::Recovery(format!("cannot hash the password: {error:?}")))
 }
 
 fn grant_root_role() -> Change {

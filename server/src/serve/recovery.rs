@@ -53,9 +53,6 @@ impl Startup<'_> {
             (self.data_dir.clone(), stored.clone(), storage.clone());
         let seed = blocking(move || Seed::read(&Files, source, &data_dir, &identity, &flags, &wal, &store))
             .await??;
-        if seed.candidate.is_initial() && self.config.auth.initial.is_some() && !seed.has_authentication {
-            return Err(Error::InitWithoutAuth(self.config.data_dir.clone()));
-        }
         self.port.announce(seed.candidate.description());
 
         let Some(timeline) = self.choose_timeline(&seed).await? else {

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use rustix::fs::{Access, Mode, access, stat};
 
 use super::Error;
-use crate::config::{Auth, Report};
-use crate::credentials::{PASSWORD_BYTES_MAX, Tokens};
+use crate::config::{Auth, Report, password_in_file};
+use crate::credentials::Tokens;
 use crate::process::logging::{self, AuditLog};
 use crate::runtime::clock::{Clock, SystemClock};
 
@@ -102,20 +102,6 @@ fn read_root_password(auth: &Auth) -> Result<Option<String>, Error> {
         file_error(format!("cannot remove the file after use: {error}; put it into a writable directory"))
     })?;
 
-    // Editors on Windows add a byte order mark and a carriage return.
-    let text = logging::read_secret(path).map_err(|error| file_error(error.to_string()))?;
-    let password = text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']);
-    if password.is_empty() {
-        return Err(file_error("the file is empty; write the new root password into it".to_owned()));
-    }
-    if password.contains(['\r', '\n']) {
-        return Err(file_error("the file has more than one line; leave only the password in it".to_owned()));
-    }
-    if password.trim_end() != password {
-        return Err(file_error("the password ends with whitespace; remove that".to_owned()));
-    }
-    if password.len() > PASSWORD_BYTES_MAX {
-        return Err(file_error(format!("the password is longer than {PASSWORD_BYTES_MAX} bytes")));
-    }
-    Ok(Some(password.to_owned()))
+    let bytes = logging::read_secret(path).map_err(|error| file_error(error.to_string()))?;
+    password_in_file(bytes).map(Some).map_err(file_error)
 }

@@ -248,7 +248,7 @@ impl Startup<'_> {
         }
 
         let error = Error::Standalone { path: self.config.data_dir.clone(), url: stored.to_string() };
-        if self.config.auth.initial.is_some() && !node.view.auth_enabled() {
+        if self.config.auth.initial_setting().is_some() && !node.view.auth_enabled() {
             return Err(error);
         }
         tracing::warn!("{error}");

@@ -116,6 +116,13 @@ impl Auth {
         self.revision
     }
 
+    /// Returns whether authentication has never been set up. A setup at a member's start stores the
+    /// signing key first, which tells its user `root` from one that an operator has added.
+    pub fn is_unclaimed(&self) -> bool {
+        let was_enabled = self.enabled || self.disabled_at > 0;
+        !was_enabled && (!self.users.contains_key(ROOT) || self.signing_key().is_some())
+    }
+
     /// Returns the key with which members sign tokens, or `None` if there is none yet.
     pub fn signing_key(&self) -> Option<&Secret> {
         Some(&self.signing_key).filter(|key| !key.0.is_empty())

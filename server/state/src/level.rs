@@ -77,6 +77,9 @@ pub const ELECTION_REPLICAS: u32 = 9;
 /// first grant. Earlier versions would count the skipped revisions towards a retention.
 pub const CLOCK_TOKENS: u32 = 10;
 
+/// Minimum level at which the peer port requires a secret. Earlier versions do not send it.
+pub const PEER_SECRET: u32 = 10;
+
 /// Returns the minimum feature level at which a command may be proposed.
 ///
 /// A test counts the fields of all commands, so that a new one fails until it has a level here.

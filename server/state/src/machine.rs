@@ -347,7 +347,9 @@ impl Machine {
             writes.push(level::write(self.level));
         }
 
-        Ok(self.succeeded(Response::Level(self.level), Vec::new(), writes))
+        // The level decides whether the key protects the peer port.
+        let effects = self.auth.signing_key().map(|_| Effect::AuthChanged).into_iter().collect();
+        Ok(self.succeeded(Response::Level(self.level), effects, writes))
     }
 
     pub(crate) fn succeeded(&self, response: Response, effects: Vec<Effect>, writes: Vec<Write>) -> Applied {

@@ -245,13 +245,12 @@ fn service_with_host_names_and_ip_addresses_resolves_to_all_addresses() {
 }
 
 #[test]
-fn txt_omits_labels_with_credentials() {
+fn txt_has_no_labels() {
     let (server, dns_port) = start();
     let labels = json!({ "db": "postgres://app:made-up@db/shop", "api_token": "made-up", "team": "shop" });
     register(server.launch.client_port, "a", "10.0.0.1", &json!({ "labels": labels }));
 
-    // The strings of a record are concatenated here.
-    wait_for_records(dns_port, "web.service.tenure", TYPE::TXT, &["id=ateam=shop"]);
+    wait_for_records(dns_port, "web.service.tenure", TYPE::TXT, &["id=a"]);
 }
 
 #[test]

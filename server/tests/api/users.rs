@@ -7,6 +7,7 @@ mod callers;
 mod enabling;
 mod etcd_regressions;
 mod guessing;
+mod initial;
 mod legacy;
 mod multiplexer;
 mod ownership;
@@ -358,18 +359,6 @@ async fn recover_root_replaces_the_root_password() {
     server.stop();
     // Without the file, the flag does nothing.
     server.restart();
-}
-
-#[tokio::test]
-async fn initial_auth_is_ignored_by_existing_cluster() {
-    let mut server = start_server(&[]);
-    User::anonymous(&server).await.put("a").await.unwrap();
-
-    server.stop();
-    server.launch.extra_flags.push("--initial-auth=root-certificate".to_owned());
-    server.restart();
-    User::anonymous(&server).await.put("a").await.unwrap();
-    assert!(server.latest_log().contains("authentication is disabled, because --initial-auth"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

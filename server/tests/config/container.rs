@@ -7,7 +7,7 @@ use std::process::Command;
 
 use tenure_harness::Launch;
 
-use super::{error_of, run_with_env};
+use super::{error_of, error_with_env, run_with_env};
 
 /// Returns the settings that the image's entry point would use in this working directory.
 fn settings_in(directory: &Path, line: &str, environment: &[(&str, &str)]) -> BTreeMap<String, String> {
@@ -16,6 +16,7 @@ fn settings_in(directory: &Path, line: &str, environment: &[(&str, &str)]) -> BT
         .args(line.split_whitespace())
         .current_dir(directory)
         .env_clear()
+        .env("ALLOW_NONE_AUTHENTICATION", "yes")
         .envs(environment.iter().copied())
         .output()
         .unwrap();
@@ -108,8 +109,22 @@ fn name_of_a_binary_as_the_first_argument_gets_a_hint() {
 }
 
 #[test]
-fn root_password_variable_names_the_way_to_enable_authentication() {
-    let (_, warnings) = run_with_env("", &[("ETCD_ROOT_PASSWORD", "secret")]);
-    let [warning] = &warnings[..] else { panic!("{warnings:?}") };
-    assert!(warning.contains("`tenure auth enable`") && !warning.contains("secret"), "{warning}");
+fn image_starts_on_an_empty_directory_only_after_a_choice() {
+    let home = tempfile::tempdir().unwrap();
+    let line = format!("container --data-dir {}", home.path().display());
+    for environment in [&[][..], &[("ALLOW_NONE_AUTHENTICATION", "no"), ("ETCD_ROOT_PASSWORD", "")]] {
+        let (code, text) = error_with_env(&format!("{line} --auto-tls"), environment);
+        assert!(code == 1 && text.contains("ALLOW_NONE_AUTHENTICATION=yes"), "{text}");
+    }
+
+    for variable in ["ALLOW_NONE_AUTHENTICATION", "ETCD_ROOT_PASSWORD", "TENURE_ROOT_PASSWORD"] {
+        run_with_env(&line, &[(variable, "yes")]);
+    }
+    for flags in
+        ["--listen-client-urls http://0.0.0.0:2379", "--cert-file a --key-file b --trusted-ca-file c"]
+    {
+        run_with_env(&format!("{line} {flags}"), &[]);
+    }
+    fs::write(home.path().join("IDENTITY"), "").unwrap();
+    run_with_env(&line, &[]);
 }

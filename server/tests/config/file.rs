@@ -145,6 +145,46 @@ fn config_file_overrides_flags_and_env_with_a_warning() {
 }
 
 #[test]
+fn protection_beside_a_config_file_is_refused_unless_the_file_gives_it() {
+    let file = "audit-log: a.log\nlegacy-etcd-auth: true";
+    for (flags, environment, origin) in [
+        ("--client-cert-auth", None, "--client-cert-auth"),
+        ("--audit-log b.log", None, "--audit-log"),
+        ("--legacy-etcd-auth=false", None, "--legacy-etcd-auth"),
+        ("", Some(("ETCD_PEER_TRUSTED_CA_FILE", "ca.crt")), "ETCD_PEER_TRUSTED_CA_FILE"),
+        ("", Some(("TENURE_INITIAL_AUTH", "root-certificate")), "TENURE_INITIAL_AUTH"),
+    ] {
+        let error = read(&format!("--config-file t.yml {flags}"), environment.as_slice(), file).unwrap_err();
+        assert!(error.to_string().starts_with(&format!("{origin} would have no effect beside")), "{error}");
+    }
+
+    let line = "--config-file t.yml --audit-log a.log --client-cert-auth=false --cert-file=";
+    let (config, _) = run_with(line, &[("ETCD_ROOT_PASSWORD", "made-up")], file);
+    assert!(!format!("{config:?}").contains("made-up"));
+    assert_eq!(config.auth.root_password.unwrap().password, "made-up");
+}
+
+#[test]
+fn root_password_is_read_as_editors_save_it_or_refused_without_being_shown() {
+    let variable = [("TENURE_ROOT_PASSWORD_FILE", "t.yml")];
+    for file in ["made up", "made up\n", "\u{feff}made up\r\n"] {
+        assert_eq!(run_with("", &variable, file).0.auth.root_password.unwrap().password, "made up");
+    }
+
+    let long = "made up".repeat(11);
+    for (environment, file, cause) in [
+        (&variable[..], "\n", "is empty"),
+        (&variable, "made up\nmade up", "more than one line"),
+        (&[("ETCD_ROOT_PASSWORD", "made up\r")], "", "ends with whitespace"),
+        (&[("ETCD_ROOT_PASSWORD", &long)], "", "longer than 72 bytes"),
+        (&[("ETCD_ROOT_PASSWORD", "made up"), variable[0]], "", "both set"),
+    ] {
+        let error = read("", environment, file).unwrap_err().to_string();
+        assert!(error.contains(cause) && !error.contains("made up"), "{error}");
+    }
+}
+
+#[test]
 fn feature_level_limit_applies_beside_a_config_file() {
     let by_flag = run_with("--config-file t.yml --max-feature-level 8", &[], "name: y");
     let by_variable = run_with("--config-file t.yml", &[("TENURE_MAX_FEATURE_LEVEL", "8")], "name: y");

@@ -45,7 +45,7 @@ fn tls_requires_certificate_key_and_https_url() {
 fn tls_settings_without_effect_are_errors() {
     for (line, expected) in [
         (
-            "--cert-file c --key-file k --client-cert-auth",
+            "--cert-file c --key-file k --trusted-ca-file a --client-cert-auth",
             "--cert-file and related flags are not used: --listen-client-urls has no https:// URL",
         ),
         (
@@ -53,8 +53,16 @@ fn tls_settings_without_effect_are_errors() {
             "--peer-auto-tls and related flags are not used",
         ),
         (
-            "--peer-cert-file c --peer-key-file k --peer-client-cert-auth --initial-advertise-peer-urls https://a:1",
+            "--peer-cert-file c --peer-key-file k --peer-trusted-ca-file a --peer-client-cert-auth --initial-advertise-peer-urls https://a:1",
             "--peer-cert-file and related flags are not used",
+        ),
+        (
+            "--cert-file c --key-file k --client-cert-auth",
+            "--client-cert-auth has no effect without --trusted-ca-file",
+        ),
+        (
+            "--peer-cert-file c --peer-key-file k --peer-client-cert-auth",
+            "--peer-client-cert-auth has no effect without --peer-trusted-ca-file",
         ),
         ("--client-cert-auth", "--client-cert-auth has no effect without --cert-file"),
         ("--peer-trusted-ca-file f", "--peer-trusted-ca-file has no effect without --peer-cert-file"),
@@ -83,7 +91,6 @@ fn incomplete_peer_tls_configuration_causes_a_warning() {
     for (line, expected) in [
         ("--initial-advertise-peer-urls https://a:1", "--peer-cert-file and related flags are not used"),
         ("--listen-peer-urls http://127.0.0.1:1", "--peer-cert-file and related flags are not used"),
-        ("--listen-peer-urls https://0.0.0.0:1 --peer-client-cert-auth", "every CA that the system trusts"),
         (
             "--listen-peer-urls https://0.0.0.0:1,http://0.0.0.0:1 --peer-trusted-ca-file f",
             "http://0.0.0.0:1, which accepts connections without a certificate",

@@ -18,6 +18,8 @@ from stage import MIB, ROOT, Stage, fetch, post, wait_for
 
 #: The codes that the tests of `tenure doctor` and of the rules stage instead.
 STAGED_ELSEWHERE = {
+    "auth-disabled",
+    "dns-empty",
     "election-degraded",
     "even-voters",
     "foreign-cluster",

@@ -52,7 +52,8 @@ Windows line endings, are an error. Numbers may use the notation of YAML and Hel
 file with the flag names as keys, and etcd's sections `client-transport-security`,
 `peer-transport-security`, `socket-options` and `discovery-config`. As in etcd, flags and variables
 are then ignored (a warning lists them), except `--recover-root`, `--max-feature-level` and
-`--health-socket`. A duration without a unit is in nanoseconds; `5s` is also accepted. An unknown key
+`--health-socket`. A flag or variable of TLS or authentication that differs from the file is an
+error. A duration without a unit is in nanoseconds; `5s` is also accepted. An unknown key
 is an error that gives its line and the most similar known key; etcd ignores it. The file must be
 UTF-8, or UTF-16 with a byte-order mark. A file without settings causes a warning.
 

@@ -1,13 +1,15 @@
 //! Tests that keys, values and names are stored exactly as given, and are printed in a form that
 //! other commands accept.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use tenure_harness::{Launch, Server, eventually, get, post};
 
 use crate::fixture::single::Single;
 use crate::fixture::{Cluster, TIMEOUT, free_ports, run_err, run_ok, tenure};
@@ -163,48 +165,61 @@ fn idle_watch_exits_when_stdout_closes() {
     cluster.stop();
 }
 
+/// Version 0.7.0 wrote the backup. It has a held lock, an instance of `web`, and a failing service.
 #[test]
-fn output_escapes_control_characters_in_names() {
+fn output_and_templates_escape_control_characters_in_names_of_an_earlier_release() {
     let home = tempfile::tempdir().unwrap();
-    let cluster = Cluster::start_ready(home.path(), 1, free_ports(1));
-    let endpoint = cluster.endpoint(0);
-    let script = OsString::from("printf '\u{1b}]0;title\u{7}'\nsleep 120");
-    let mut command = Command::new(env!("CARGO_BIN_EXE_tenure"));
-    command.args(["lock", "two\nlines", "--endpoints", &endpoint, "--", "sh", "-c"]).arg(script);
-    let mut holder = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap();
-    let deadline = Instant::now() + TIMEOUT;
-    while !run_ok(&["ls", "locks", "--endpoints", &endpoint]).contains("exclusive") {
-        assert!(Instant::now() < deadline, "the lock is not held");
-    }
+    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cli/control-characters.db");
+    let launch = Launch::single_member(Launch::program_under_test(), home.path());
+    run_ok(&[
+        "snapshot",
+        "restore",
+        archive.to_str().unwrap(),
+        "--data-dir",
+        launch.data_dir.to_str().unwrap(),
+    ]);
+    let template = home.path().join("template");
+    let text = r#"{% for s in services() %}{{ s }} {% endfor %}{% for i in service("web") %}{{ i.id }} {{ i.zone }} {{ i.host }}{% endfor %}"#;
+    std::fs::write(&template, text).unwrap();
+    let server = Server::start_as(launch, home);
+    let endpoint = server.endpoint();
+    let run = |args: &[&str]| run_ok(&[args, &["--endpoints", &endpoint]].concat());
+    let has_control = |text: &str| text.chars().any(|character| character.is_control() && character != '\n');
 
-    let table = run_ok(&["ls", "locks", "--endpoints", &endpoint]);
+    let table = run(&["ls", "locks"]);
     assert!(table.lines().count() == 2 && table.contains(r"two\nlines"), "{table}");
     for args in [["why", "two\nlines"], ["show", "two\nlines"], ["ls", "sessions"], ["queue", "two\nlines"]] {
-        let stdout = run_ok(&[&args[..], &["--endpoints", &endpoint]].concat());
-        let is_control = |character: &char| character.is_control() && *character != '\n';
-        assert!(!stdout.chars().any(|character| is_control(&character)), "{args:?}: {stdout:?}");
+        assert!(!has_control(&run(&args)), "{args:?}");
     }
 
-    let stdout = run_ok(&["why", "two\nlines", "--endpoints", &endpoint]);
+    let stdout = run(&["why", "two\nlines"]);
     assert!(stdout.lines().count() == 1 && stdout.contains(r"\x1b]0;title\x07"), "{stdout}");
     let missing = tenure(&["get", "\u{1b}[31m\n", "--endpoints", &endpoint]);
     assert_eq!(missing.stderr, b"tenure: key \\x1b[31m\\n not found\n");
 
-    holder.kill().unwrap();
-    holder.wait().unwrap();
-    cluster.stop();
+    let rendered = run(&["render", "--dry-run", &format!("{}=out", template.display())]);
+    assert_eq!(rendered.trim_end(), r"down\r web a\nb z\x1b h\r");
+    let metrics = eventually("the problem", TIMEOUT, || {
+        Some(get(server.launch.client_port, "/metrics").1).filter(|page| page.contains(r#"name="down\\r""#))
+    });
+    assert!(!has_control(&metrics));
+
+    let instance = r#"{"registration": {"service": "web", "id": "a\nb", "incarnation": 2, "zone": "z\u001b"}, "takeover": true}"#;
+    assert!(post(server.launch.client_port, "/v1/registry/register", instance).1.contains(r#""REGISTERED""#));
 }
 
 #[test]
-fn secrets_among_the_arguments_of_a_command_are_not_published() {
+fn arguments_of_a_command_are_published_only_on_request() {
     let member = Single::start(&[]);
     let script = r#"sh -c 'test "$2" = "$4" && "$0" get /_tenure/ --prefix'"#;
     let command = format!("{script} {} --token made-up --pass made-up", env!("CARGO_BIN_EXE_tenure"));
 
     for subcommand in ["lock a", "sem b --capacity 2", "elect c"] {
-        let hidden = member.ok(&format!("{subcommand} --hide-arguments -- {command}"));
-        assert!(hidden.contains("command") && !hidden.contains("sh -c"), "{hidden}");
-        let masked = member.ok(&format!("{subcommand} -- {command}"));
-        assert!(masked.contains("--token ***") && !masked.contains("made-up"), "{masked}");
+        for flag in ["", "--hide-arguments"] {
+            let hidden = member.ok(&format!("{subcommand} {flag} -- {command}"));
+            assert!(hidden.contains("command") && !hidden.contains("sh -c"), "{hidden}");
+        }
+        let shown = member.ok(&format!("{subcommand} --hide-arguments=false -- {command}"));
+        assert!(shown.contains("--token made-up"), "{shown}");
     }
 }

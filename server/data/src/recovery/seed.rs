@@ -66,7 +66,6 @@ pub struct Seed {
     pub predecessors: Vec<u64>,
     pub source_cluster: u64,
     pub replaced: Vec<ReplacedCluster>,
-    pub has_authentication: bool,
     pub holders: Holders,
 }
 
@@ -179,7 +178,6 @@ impl Seed {
             predecessors,
             source_cluster,
             replaced,
-            has_authentication: machine.auth().is_enabled(),
             holders,
         })
     }

@@ -456,7 +456,6 @@ impl Model {
             predecessors: predecessor.iter().map(|timeline| timeline.cluster).collect(),
             source_cluster: 0,
             replaced: Vec::new(),
-            has_authentication: false,
             holders: Holders::default(),
         };
 

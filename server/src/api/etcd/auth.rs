@@ -17,11 +17,11 @@ use crate::api::header::Headers;
 use crate::api::pipeline::authentication;
 use crate::api::pipeline::authentication::login::{Credentials, password_status};
 use crate::api::status;
-use crate::credentials::SignError;
+use crate::credentials::{SignError, new_signing_key};
 use crate::node::{Authorizer, View, Writer};
 use crate::raft::Unavailable;
 use crate::retry::ErrorKind;
-use crate::runtime::ids::Rng;
+use crate::scrape::Problems;
 use crate::transport::RequestOrigin;
 
 /// Metadata of the status response with the caller's name.
@@ -36,6 +36,7 @@ pub struct AuthService {
     pub writer: Writer,
     pub authorizer: Authorizer,
     pub credentials: Credentials,
+    pub problems: std::sync::Arc<Problems>,
 }
 
 /// Returns the permission reported for the role `root`: read and write access to all keys.
@@ -91,32 +92,20 @@ impl AuthService {
         Ok(hash.into())
     }
 
-    /// Returns the token signing key. If none exists, as after a restore, generates one and
-    /// replicates it first.
-    async fn ensure_signing_key(&self) -> Result<Bytes, Status> {
-        if let Some(key) = self.authorizer.signing_key() {
-            return Ok(key.0);
+    /// Refuses to enable authentication if that would hide the names that a member's DNS resolves.
+    async fn check_dns(&self) -> Result<(), Status> {
+        let members = self.problems.members_with_unlisted_names().await;
+        if members.is_empty() {
+            return Ok(());
         }
 
-        // The server proposes this change itself, so it has no author.
-        let author = None;
-        self.write(author, Change::SigningKey(new_signing_key())).await?;
-
-        // Read the key back, because a concurrent login may have stored its own first.
-        match self.authorizer.signing_key() {
-            Some(key) => Ok(key.0),
-            // Not expected after the write. A timeout makes the client retry the login.
-            None => Err(status::from_error(Unavailable::TimedOut.into())),
-        }
+        let text = format!(
+            "tenure: authentication would leave the DNS of {} without any name; first restart each with \
+             --dns-names and the prefixes to expose, or with --dns-names '*' for all",
+            members.join(", ")
+        );
+        Err(ErrorKind::Refused.status(Code::FailedPrecondition, text))
     }
-}
-
-fn enable_change() -> Change {
-    Change::Enable(AuthEnable { signing_key: new_signing_key() })
-}
-
-fn new_signing_key() -> Bytes {
-    Bytes::copy_from_slice(&Rng::from_system().bytes::<32>())
 }
 
 #[tonic::async_trait]
@@ -145,7 +134,12 @@ impl Auth for AuthService {
         &self,
         request: Request<AuthEnableRequest>,
     ) -> Result<Response<AuthEnableResponse>, Status> {
-        let header = self.write_as_caller(request, |_| enable_change()).await?;
+        if !self.view.auth_enabled() {
+            self.check_dns().await?;
+        }
+
+        let enable = Change::Enable(AuthEnable { signing_key: new_signing_key() });
+        let header = self.write_as_caller(request, |_| enable).await?;
         Ok(Response::new(AuthEnableResponse { header }))
     }
 
@@ -167,7 +161,9 @@ impl Auth for AuthService {
         let header = self.catch_up().await?;
         let content = self.credentials.verify(name, password, address).await?;
 
-        let key = self.ensure_signing_key().await?;
+        // A member stores the key before it serves. A timeout makes the client retry the login.
+        let key =
+            self.authorizer.signing_key().ok_or_else(|| status::from_error(Unavailable::TimedOut.into()))?.0;
         let token = self.credentials.tokens.issue(&content, &key).map_err(|SignError| {
             ErrorKind::NotServed.status(Code::Unknown, "auth: token signing attempted with verify-only key")
         })?;

@@ -54,9 +54,13 @@ impl Registry for RegistryService {
         let Registration { service, session, .. } =
             request.get_ref().registration.clone().unwrap_or_default();
         let claims = claims::with_session(claims::to_write(SERVICE, &service), session);
-        let (store, request) = self.store.open_for(request, |_| claims).await?;
+        let author = authentication::author(&request)?;
+        let store = self.store.open(&author, claims).await?;
 
-        Ok(Response::new(call_recipe!(self, store.register(request))))
+        let registry = self.store.registry(&store).limited(self.store.is_limited(&author));
+        let mut response = claims::confirmed(&store, registry.register(request.into_inner()).await).await?;
+        response.header = self.header(response.header);
+        Ok(Response::new(response))
     }
 
     type HeartbeatStream = ResponseStream<HeartbeatResponse>;

@@ -56,7 +56,7 @@ impl Members {
 
         let member = member.id;
         let mut client = JoiningClient::new(peers.channel(member, Lane::Forwarding)?);
-        let call = client.describe(request);
+        let call = client.describe(peers.request_to(member, request));
         let response = tokio::time::timeout(self.settings.election_timeout, call).await;
         let response = response.ok()?.ok()?.into_inner();
 

@@ -59,7 +59,15 @@ impl Joining for DescribeService {
         let Members { membership: MembershipTracker { view, peers, .. }, consensus, clock, settings, .. } =
             &self.members;
 
-        let DescribeRequest { cluster, member, incarnations, .. } = request.into_inner();
+        let has_secret = peers.secret().admits(request.metadata());
+        let DescribeRequest { cluster, member, mut incarnations, .. } = request.into_inner();
+        if !has_secret {
+            // A joining member lacks the secret. It may register only itself, and only once.
+            let is_new = view.machine().members().get(member).is_some()
+                && !peers.incarnations().known().borrow().contains_key(&member);
+            incarnations.retain(|id, _| is_new && *id == member);
+        }
+
         let is_member = cluster == peers.cluster().0 && !view.machine().members().is_removed(member);
         // Store the caller's incarnations durably before confirming them. A conflict is not an
         // error here, because the caller sees it in the response.
@@ -98,6 +106,7 @@ impl Joining for DescribeService {
             vacancy: Vacancy::None.into(),
             timeline: peers.timeline().cloned(),
             process_id: peers.process_id(),
+            secret_digest: peers.secret().required_digest().into(),
         }))
     }
 }

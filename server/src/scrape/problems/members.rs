@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use parking_lot::Mutex;
 use tenure_grpc::internal::facts_client::FactsClient;
 use tenure_grpc::internal::facts_server;
@@ -39,10 +40,13 @@ struct Received {
     facts: Facts,
     problems: Vec<Problem>,
     refused_candidates: Vec<RefusedCandidate>,
+    has_unlisted_names: bool,
 }
 
 impl From<MemberFacts> for Received {
-    fn from(MemberFacts { metrics, observations, refused_candidates }: MemberFacts) -> Received {
+    fn from(
+        MemberFacts { metrics, observations, refused_candidates, has_unlisted_names }: MemberFacts,
+    ) -> Received {
         let problems = observations.into_iter().filter_map(|Observation { code, name, predicate }| {
             Some(Problem::new(Code::parse(&code)?, &name, predicate))
         });
@@ -50,6 +54,7 @@ impl From<MemberFacts> for Received {
             facts: Facts::from_metrics(&Metrics(metrics)),
             problems: problems.collect(),
             refused_candidates,
+            has_unlisted_names,
         }
     }
 }
@@ -82,6 +87,18 @@ impl MemberChecks {
 
     pub fn record_refusal(&self, user: &str, election: &str) {
         self.refusals.lock().record(user, election, self.clock.now_ms());
+    }
+
+    pub async fn with_unlisted_names(&self) -> Vec<String> {
+        let calls = self.members.list().into_iter().map(async |member| {
+            let has_unlisted_names = if member.id == self.peers.local_id().0 {
+                self.observer.protection.has_unlisted_names()
+            } else {
+                fetch_facts(member.id, self.peers.clone()).await?.has_unlisted_names
+            };
+            has_unlisted_names.then_some(member.name)
+        });
+        join_all(calls).await.into_iter().flatten().collect()
     }
 
     /// Returns the result of [`Observer::facts`] with the refused candidates.

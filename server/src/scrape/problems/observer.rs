@@ -10,6 +10,8 @@ use tenure_recipes::problems::clocks::{self, Reading};
 use tenure_recipes::problems::{Code, Facts, Forecast, Metrics, Problem, members, within};
 use tokio::sync::Mutex;
 
+use super::protection::Protection;
+use crate::config::Config;
 use crate::metrics::Registry;
 use crate::node::{Members, Node, Probed};
 use crate::peers::Peers;
@@ -28,6 +30,7 @@ const CONNECTED: (&str, &str) =
 
 pub struct Observer {
     name: String,
+    pub protection: Protection,
     consensus: Consensus,
     members: Members,
     peers: Peers,
@@ -57,7 +60,7 @@ struct Link {
 impl Observer {
     pub(in crate::scrape) fn new(
         node: &Node,
-        name: &str,
+        config: &Config,
         registry: Arc<Registry>,
         metrics: FactMetrics,
     ) -> Observer {
@@ -75,7 +78,8 @@ impl Observer {
         };
 
         Observer {
-            name: name.to_owned(),
+            name: config.name.clone(),
+            protection: Protection::new(node, config),
             consensus: node.consensus.clone(),
             members: node.members.clone(),
             peers: node.peers.clone(),
@@ -112,6 +116,7 @@ impl Observer {
             let facts = Facts::from_metrics(&metrics);
             let mut problems = this.forecast(&mut state, &facts);
             problems.extend(this.fault(&mut state, &facts));
+            problems.extend(this.protection.problem());
             problems.extend(this.examine_links(&mut state, &responses));
             problems.extend(this.examine_clocks(&mut state, &responses));
 
@@ -120,7 +125,16 @@ impl Observer {
                 Observation { code: code.as_str().to_owned(), name, predicate }
             });
             let observations = observations.collect();
-            (MemberFacts { metrics: metrics.0, observations, ..MemberFacts::default() }, has_asked_all)
+            let has_unlisted_names = this.protection.has_unlisted_names();
+            (
+                MemberFacts {
+                    metrics: metrics.0,
+                    observations,
+                    has_unlisted_names,
+                    ..MemberFacts::default()
+                },
+                has_asked_all,
+            )
         };
         simulation::blocking(gather).await.ok()
     }

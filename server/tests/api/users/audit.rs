@@ -125,11 +125,12 @@ async fn basic_authentication_is_recorded_in_the_audit_log() {
 }
 
 #[tokio::test]
-async fn name_of_an_unknown_user_is_withheld_if_it_could_contain_a_password() {
+async fn log_is_private_and_names_no_unknown_user() {
     let (server, log) = start_audited().await;
+    assert_eq!(std::os::unix::fs::MetadataExt::mode(&log.path.metadata().unwrap()) & 0o777, 0o600);
     let channel = User::login(&server, "app").await.channel;
 
-    for (name, logged) in [("root:hush", "(unknown user)"), ("mallory", "mallory")] {
+    for (name, logged) in [("hush", "(unknown user)"), ("root:hush", "(unknown user)"), ("app", "app")] {
         let login =
             tenure_proto::etcdserverpb::AuthenticateRequest { name: name.into(), password: "x".into() };
         AuthClient::new(channel.clone()).authenticate(login).await.unwrap_err();

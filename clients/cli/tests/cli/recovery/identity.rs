@@ -301,10 +301,6 @@ fn init_enables_authentication_before_the_first_client() {
     let recover = format!("--recover-root={}", password.path().display());
     server.launch.extra_flags = vec![recover, "--initial-auth=root-certificate".to_owned()];
 
-    run_ok(&["init", &data_dir(&server)]);
-    assert_exits(&mut server, &["without authentication"]);
-
-    empty(&server);
     run_ok(&["init", &data_dir(&server), "--admin=backup"]);
     server.restart();
     let refusal = call(&server, "/v3/kv/range", r#"{"key": "aw=="}"#);

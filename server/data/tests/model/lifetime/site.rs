@@ -160,7 +160,6 @@ impl Site {
             predecessors: Vec::new(),
             source_cluster: 0,
             replaced: replaced.unwrap_or_default(),
-            has_authentication: false,
             holders: Holders::default(),
         }));
     }

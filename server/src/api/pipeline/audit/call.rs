@@ -20,8 +20,6 @@ use crate::transport::Caller;
 
 /// Maximum length of a claimed user name in an entry, in characters.
 const NAME_LENGTH_MAX: usize = 256;
-/// Maximum length of the name of an unknown user that is logged.
-const PLAIN_NAME_LENGTH_MAX: usize = 16;
 /// Replaces a name that could contain a password.
 const WITHHELD_NAME: &str = "(unknown user)";
 
@@ -178,10 +176,8 @@ impl AuditedCall {
     /// Returns the name of a login as it may be logged. Clients send `NAME:PASSWORD`, or the password
     /// alone, as the name by mistake.
     fn loggable_name(&self, name: &str) -> Json {
-        let is_plain =
-            name.len() <= PLAIN_NAME_LENGTH_MAX && name.bytes().all(|byte| byte.is_ascii_lowercase());
         let is_known = self.audit.view.machine().auth().user(name).is_some();
-        json!(if is_known || is_plain { name } else { WITHHELD_NAME })
+        json!(if is_known { name } else { WITHHELD_NAME })
     }
 
     /// Appends one entry to the audit log.

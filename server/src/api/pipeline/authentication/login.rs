@@ -87,7 +87,7 @@ impl Credentials {
 pub fn password_status(error: PasswordError) -> Status {
     match error {
         PasswordError::TooLong => {
-            ErrorKind::Refused.status(Code::Unknown, "bcrypt: password length exceeds 72 bytes")
+            ErrorKind::Refused.status(Code::InvalidArgument, "bcrypt: password length exceeds 72 bytes")
         }
         PasswordError::Busy => status::from_error(Unavailable::Busy.into()),
     }

@@ -14,8 +14,8 @@ use tenure_recipes::registry::{has_tag, traffic_shares};
 
 use super::raw_text;
 use crate::failure::Failure;
-use crate::output::elections;
 use crate::output::instances::health_name;
+use crate::output::{elections, escape};
 use crate::pages;
 
 /// A value that a template uses.
@@ -192,7 +192,7 @@ impl Values {
     /// Reads the names of the services, in order. The revision is that of the first page.
     async fn read_service_names(&self, prefix: &str) -> Result<(Value, i64), Failure> {
         let (services, revision) = pages::services(&self.client, prefix).await?;
-        Ok((services.into_iter().map(|service| service.name).collect(), revision))
+        Ok((services.into_iter().map(|service| escape(&service.name)).collect(), revision))
     }
 }
 
@@ -212,10 +212,10 @@ fn instance_value(instance: &Instance, weight: u32) -> Value {
     let registration = instance.registration.clone().unwrap_or_default();
     let endpoints = registration.endpoints.iter().map(|endpoint| {
         Value::from(BTreeMap::<&str, Value>::from([
-            ("name", endpoint.name.as_str().into()),
+            ("name", escape(&endpoint.name).into()),
             ("address", address(&endpoint.host, endpoint.port).into()),
-            ("host", endpoint.host.as_str().into()),
-            ("protocol", endpoint.protocol.as_str().into()),
+            ("host", escape(&endpoint.host).into()),
+            ("protocol", escape(&endpoint.protocol).into()),
             ("port", endpoint.port.into()),
         ]))
     });
@@ -223,18 +223,26 @@ fn instance_value(instance: &Instance, weight: u32) -> Value {
     let first = registration.endpoints.first().cloned().unwrap_or_default();
 
     Value::from(BTreeMap::<&str, Value>::from([
-        ("id", registration.id.into()),
+        ("id", escape(&registration.id).into()),
         ("address", address(&first.host, first.port).into()),
-        ("host", first.host.into()),
+        ("host", escape(&first.host).into()),
         ("port", first.port.into()),
         ("endpoints", endpoints.into()),
-        ("zone", registration.zone.into()),
-        ("version", registration.version.into()),
+        ("zone", escape(&registration.zone).into()),
+        ("version", escape(&registration.version).into()),
         ("weight", weight.into()),
         ("health", health_name(instance.health()).into()),
         ("stale", instance.stale.into()),
-        ("tags", tags_of(instance).collect::<Vec<_>>().into()),
-        ("labels", registration.labels.into()),
+        ("tags", tags_of(instance).map(|tag| escape(&tag)).collect::<Vec<_>>().into()),
+        (
+            "labels",
+            registration
+                .labels
+                .into_iter()
+                .map(|(name, value)| (escape(&name), value))
+                .collect::<BTreeMap<_, _>>()
+                .into(),
+        ),
     ]))
 }
 
