@@ -78,7 +78,6 @@ fn run(config: Config, warnings: &[String]) -> ExitCode {
         }
         Err(
             error @ (serve::Error::Removed(_)
-            | serve::Error::ForcedOut { .. }
             | serve::Error::Replaced { .. }
             | serve::Error::Copied { .. }
             | serve::Error::Node(StartError::OutdatedMember { .. })),

@@ -99,13 +99,6 @@ pub enum Error {
     )]
     Removed(MemberId),
     #[error(
-        "member {member} was removed from the cluster, because member {successor} has replaced that with \
-         --force-new-cluster; this member's data is unchanged. If that was intended, add this member again (tenure \
-         member add) and start it with an empty --data-dir and --initial-cluster-state=existing. If it was a \
-         mistake, stop member {successor}, start the others again, and replace it (tenure member replace)"
-    )]
-    ForcedOut { member: MemberId, successor: MemberId },
-    #[error(
         "member {member} belongs to a cluster that a recovery has replaced; its data is unchanged. To use this host \
          again, move the data directory aside, add the member unless the recovered cluster lists it (tenure member \
          add), and start it with the current --initial-cluster and --initial-cluster-state=wait. If the recovery \
@@ -350,10 +343,7 @@ async fn wait_for_fatal_error(startup: &Startup<'_>, node: &Node) -> Error {
         biased;
         () = node.members.wait_for_incarnation_conflict() => joining::Error::AlreadyBootstrapped(node.peers.local_id()).into(),
         () = node.members.removed() => match node.peers.successor() {
-            Some(successor) => {
-                let peers = node.members.list().into_iter().map(|peer| peer.id);
-                startup.yield_to(successor, node.peers.local_id(), peers)
-            }
+            Some(_) => startup.yield_to_successor(node.peers.local_id()),
             None => Error::Removed(node.peers.local_id()),
         },
         failure = wait_for_failure(node) => Error::Failed(failure),

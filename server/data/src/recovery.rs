@@ -16,7 +16,7 @@ mod timeline;
 
 pub use holders::{HOLDER_TTL_MAX_S, Holders};
 pub use seed::{Flags, Seed, Source, is_unfinished, write_seed_file};
-pub use succession::replaces;
+pub use succession::{replaces, supersedes};
 pub use timeline::{begin, copy_timeline, resume, stored_timeline};
 
 use std::io;

@@ -6,7 +6,7 @@
 
 use prost::Message;
 use tenure_disk::store::Store;
-use tenure_proto::internal::{ClusterDescription, StoredMember};
+use tenure_proto::internal::{ClusterDescription, StoredMember, Timeline};
 use tenure_state::{Fatal, stored};
 
 use crate::bootstrap::Bootstrap;
@@ -14,7 +14,7 @@ use crate::data_dir::Identity;
 use crate::founding::Response;
 use crate::ids::{ClusterId, MemberId};
 use crate::load;
-use crate::recovery::replaces;
+use crate::recovery::{replaces, supersedes};
 use crate::urls::Address;
 
 /// A member with data, before it takes part in Raft again.
@@ -29,6 +29,7 @@ pub struct Returning {
     pub applied: u64,
     /// The cluster that its flags describe, if they are set and valid.
     pub flags: Option<Bootstrap>,
+    pub timeline: Option<Timeline>,
 }
 
 /// The reason why a member must not return.
@@ -38,8 +39,8 @@ pub enum Obstacle {
     Original(Address),
     /// The flags list the owner of the directory as another member, with this name.
     Owner(String),
-    /// This member of a recovered cluster has replaced the cluster.
-    Successor(MemberId),
+    /// A recovered cluster has replaced this one.
+    Successor,
 }
 
 impl Returning {
@@ -48,6 +49,7 @@ impl Returning {
         identity: &Identity,
         incarnation: Option<u64>,
         flags: Option<Bootstrap>,
+        timeline: Option<Timeline>,
         store: &Store,
     ) -> Result<Returning, Fatal> {
         let decoded =
@@ -66,6 +68,7 @@ impl Returning {
             members,
             applied,
             flags,
+            timeline,
         })
     }
 
@@ -94,9 +97,10 @@ impl Returning {
             return Some(Obstacle::Original(twin.address.clone()));
         }
 
-        let successor = responses.iter().find(|response| self.is_successor(response));
-        let successor = successor.map(|response| Obstacle::Successor(MemberId(response.description.member)));
-        successor.or_else(|| self.other_owner(&home).map(Obstacle::Owner))
+        if responses.iter().any(|response| self.is_successor(response)) {
+            return Some(Obstacle::Successor);
+        }
+        self.other_owner(&home).map(Obstacle::Owner)
     }
 
     /// Returns this member's address in the newest list, because it may have moved since.
@@ -126,6 +130,7 @@ impl Returning {
 
         peer.zip(description.timeline.as_ref()).is_some_and(|(peer, timeline)| {
             replaces(timeline, MemberId(description.member), self.cluster, MemberId(peer.id))
+                || supersedes(timeline, self.timeline.as_ref())
         })
     }
 

@@ -42,8 +42,7 @@ const PROMOTION_LAG: u64 = 1_000;
 /// Maximum number of entries that the next leader may lack before a transfer. Writes are blocked
 /// until it has them.
 const TRANSFER_LAG: u64 = 100;
-/// Interval at which a non-voter checks whether it has been removed. A voter finds that out when it
-/// requests votes.
+/// Interval at which a member asks whether it has been removed or replaced.
 const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum time that a leader waits to hand over before it stops, after its removal or on request.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -259,21 +258,21 @@ impl Members {
         support.is_some_and(|support| support.supported >= self.membership.view.machine().level())
     }
 
-    /// Periodically asks the peers whether this member has been removed. Only non-voters need to
-    /// ask, because a voter finds out when it requests votes.
+    /// Periodically asks the peers whether this member has been removed. A voter finds out when it
+    /// requests votes, and so asks only if its cluster is a recovery that a later one could supersede.
     pub async fn watch_for_removal(self) {
         let Members { membership: MembershipTracker { local_id, peers, .. }, consensus, .. } = &self;
         loop {
             tokio::time::sleep(REMOVAL_CHECK_INTERVAL).await;
-            if consensus.roster().voters().any(|voter| voter == local_id.0) {
+            let is_recovery = peers.timeline().is_some_and(|timeline| timeline.source_cluster != 0);
+            if !is_recovery && consensus.roster().voters().any(|voter| voter == local_id.0) {
                 continue;
             }
 
-            for other in self.list() {
-                if other.id != local_id.0 {
-                    service::check_removal(peers, other.id).await;
-                }
-            }
+            let others = self.list().into_iter().filter(|other| other.id != local_id.0);
+            let checks =
+                futures::future::join_all(others.map(|other| service::check_removal(peers, other.id)));
+            let _ = tokio::time::timeout(REMOVAL_CHECK_INTERVAL, checks).await;
         }
     }
 

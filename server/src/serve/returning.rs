@@ -39,7 +39,8 @@ impl Startup<'_> {
         let known = incarnations::load(&Files, dir, cluster, member)
             .map_err(|error| joining::Error::Storage { dir: dir.to_owned(), reason: error.to_string() })?;
         let flags = self.config.recovery_flags().cluster.and_then(Result::ok);
-        let returning = Returning::read(identity, known.get(&member.0).copied(), flags, store)
+        let timeline = recovery::stored_timeline(dir, identity)?;
+        let returning = Returning::read(identity, known.get(&member.0).copied(), flags, timeline, store)
             .map_err(recovery::Error::from)?;
 
         let addresses = |responses: &[_]| returning.addresses(responses);
@@ -52,9 +53,7 @@ impl Startup<'_> {
                 Err(Error::Copied { member, marker: self.data_dir.marker_path(Marker::Copied) })
             }
             Some(Obstacle::Owner(owner)) => Err(Error::OtherOwner { path: dir.to_owned(), owner }),
-            Some(Obstacle::Successor(successor)) => {
-                Err(self.yield_to(successor, member, returning.members.iter().map(|peer| peer.id)))
-            }
+            Some(Obstacle::Successor) => Err(self.yield_to_successor(member)),
         }
     }
 
@@ -107,17 +106,7 @@ impl Startup<'_> {
     }
 
     /// Returns the error with which `member` stops for a recovered cluster, and marks its directory.
-    /// A successor among its `peers` was forced, which the operator can undo by stopping that one.
-    pub(super) fn yield_to(
-        &self,
-        successor: MemberId,
-        member: MemberId,
-        mut peers: impl Iterator<Item = u64>,
-    ) -> Error {
-        if peers.any(|peer| peer == successor.0) {
-            return Error::ForcedOut { member, successor };
-        }
-
+    pub(super) fn yield_to_successor(&self, member: MemberId) -> Error {
         match self.data_dir.create_marker(&Files, Marker::Replaced) {
             Ok(()) => Error::Replaced { member, marker: self.data_dir.marker_path(Marker::Replaced) },
             Err(error) => error.into(),

@@ -181,5 +181,5 @@ async fn members_without_the_secret_join_catch_up_and_recover() {
 
     cluster.members[1].spawn();
     assert_eq!(cluster.members[1].wait_for_exit(), Some(1));
-    assert!(cluster.members[1].latest_log().contains("has replaced that with --force-new-cluster"));
+    assert!(cluster.members[1].latest_log().contains("a cluster that a recovery has replaced"));
 }

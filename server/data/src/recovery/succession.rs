@@ -1,8 +1,9 @@
 //! Decides which members of earlier clusters a recovered cluster stops.
 //!
 //! `--force-new-cluster` replaces the member's cluster. A restore replaces that of its backup if it
-//! takes over a peer URL, unless it is declared a rehearsal, and the one that `--replaces` names. A
-//! recovered cluster never seeks out those members: it responds to calls.
+//! takes over a peer URL, unless it is declared a rehearsal, and the one that `--replaces` names. With
+//! those it replaces their earlier recoveries, as when one backup is restored twice. A recovered
+//! cluster never seeks out the replaced members: it responds to calls.
 
 use std::collections::BTreeSet;
 
@@ -31,4 +32,16 @@ pub fn replaces(timeline: &Timeline, receiver: MemberId, cluster: ClusterId, tar
 
     is_forced_member
         || replaced.any(|replaced| replaced.has_other_members || replaced.members.contains(&target.0))
+}
+
+/// Returns whether the members of the recovered cluster `own` must stop, because they have found
+/// `timeline` at a peer's address. Only they know what `own` was recovered from.
+pub fn supersedes(timeline: &Timeline, own: Option<&Timeline>) -> bool {
+    own.is_some_and(|own| {
+        let is_ancestor = |cluster: u64| {
+            cluster == own.source_cluster || own.replaced.iter().any(|replaced| replaced.cluster == cluster)
+        };
+        let mut restored_over = timeline.replaced.iter().filter(|replaced| replaced.has_other_members);
+        timeline.unix_ms > own.unix_ms && restored_over.any(|replaced| is_ancestor(replaced.cluster))
+    })
 }

@@ -2,7 +2,7 @@
 //! their messages.
 
 use tenure_data::ids::MemberId;
-use tenure_data::recovery::replaces;
+use tenure_data::recovery::{replaces, supersedes};
 use tenure_grpc::internal::joining_client::JoiningClient;
 use tenure_grpc::internal::joining_server::{Joining, JoiningServer};
 use tenure_grpc::internal::reconfiguration_server::{Reconfiguration, ReconfigurationServer};
@@ -119,7 +119,10 @@ pub async fn check_removal(peers: &Peers, peer: u64) {
 
     let cluster = peers.cluster();
     let responder = MemberId(description.member);
-    if description.timeline.is_some_and(|timeline| replaces(&timeline, responder, cluster, MemberId(peer))) {
+    let is_successor = |timeline| {
+        replaces(timeline, responder, cluster, MemberId(peer)) || supersedes(timeline, peers.timeline())
+    };
+    if description.timeline.as_ref().is_some_and(is_successor) {
         peers.mark_replaced(responder);
     } else if description.cluster == cluster.0 && description.removed.contains(&peers.local_id().0) {
         peers.mark_removed();

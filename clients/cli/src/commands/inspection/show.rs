@@ -123,10 +123,11 @@ fn lock_text(state: &InspectLockResponse, summary: &LockSummary) -> String {
     let mut text = String::new();
     if let Some(delay) = &summary.delay {
         let remaining = duration::format_seconds(delay.remaining_s);
-        text.push_str(&format!(
-            "delayed for {remaining} because holder {} was lost\n",
-            escape(&delay.lost_owner_id)
-        ));
+        let holder = match delay.lost_owner_id.as_str() {
+            "" => "its holder".to_owned(),
+            id => format!("holder {}", escape(id)),
+        };
+        text.push_str(&format!("delayed for {remaining} because {holder} was lost\n"));
     }
     for holder in &summary.revoked {
         text.push_str(&format!("{}\n", escape(&why::describe_revoked(holder))));

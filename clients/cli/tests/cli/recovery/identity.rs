@@ -10,7 +10,7 @@ use crate::doctor::expect_findings;
 use crate::fixture::{run_err, tenure};
 
 const WAIT: &str = "--initial-cluster-state=wait";
-const REPLACED: &str = "a cluster that a recovery has replaced";
+pub const REPLACED: &str = "a cluster that a recovery has replaced";
 
 fn unstarted() -> Server {
     Cluster::prepared(1, &[]).members.remove(0)
@@ -185,6 +185,29 @@ fn member_that_joined_a_recovery_stops_the_running_predecessor() {
         assert_eq!(member.wait_for_exit(), Some(1));
         assert!(member.latest_log().contains(REPLACED));
     }
+}
+
+#[test]
+#[ignore = "takes too long for the default run"]
+fn second_restore_of_a_backup_stops_the_members_of_the_first() {
+    let mut members = Cluster::start(3).members;
+    let backup = save(&members[0]);
+    destroy(&mut members);
+    restore_in_place(&members[0], &backup, &[]);
+    start_all(&mut members);
+
+    members[1].kill();
+    members[2].freeze();
+    destroy(&mut members[..1]);
+    restore_in_place(&members[0], &backup, &[]);
+    members[0].launch.initial_cluster = None;
+    members[0].restart();
+
+    assert_exits(&mut members[1], &[REPLACED]);
+    members[2].resume();
+    assert_eq!(members[2].wait_for_exit(), Some(1));
+    assert!(members[2].latest_log().contains(REPLACED));
+    token(&members[0]);
 }
 
 #[test]

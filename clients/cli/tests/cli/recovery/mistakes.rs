@@ -1,5 +1,6 @@
 //! An operator's mistakes in a recovery, on real members. `server/data/tests/model` combines them.
 
+use super::identity::REPLACED;
 use super::*;
 use crate::fixture::run_err;
 
@@ -85,8 +86,7 @@ async fn leftover_of_an_earlier_restore_stops_no_one() {
     assert_ne!(cluster_id(&members[1]), first_id);
 
     members[2].kill();
-    members[2].spawn();
-    assert_waits(&members[2], "belongs to cluster");
+    assert_exits(&mut members[2], &[REPLACED]);
     client(&members[1]).put("still", "serving", 0).await;
 
     destroy(&mut members[2..]);
@@ -160,10 +160,12 @@ async fn forced_member_keeps_the_others_from_forming_a_second_cluster() {
 
     members[1].launch.extra_flags = vec![FORCE.to_owned()];
     assert_exits(&mut members[1], &["still has a quorum"]);
-    assert_exits(&mut members[2], &["has replaced that with --force-new-cluster"]);
+    assert_exits(&mut members[2], &[REPLACED]);
+    members[0].kill();
+    assert_exits(&mut members[2], &[REPLACED]);
 
     // The mistake can be undone, because both have kept their data.
-    members[0].kill();
+    std::fs::remove_file(members[2].launch.data_dir.join("REPLACED")).unwrap();
     members[1].launch.extra_flags.clear();
     start_all(&mut members[1..]);
     assert_eq!(cluster_id(&members[1]), old_id);

@@ -192,6 +192,7 @@ impl Site {
                 members: self.clusters[*cluster].members.clone(),
                 applied: 0,
                 flags: Bootstrap::single_member("local", &address(host).0, "").ok(),
+                timeline: None,
             }),
         };
     }

@@ -143,8 +143,9 @@ impl Save {
 
         let last = stopped.applied.position.unwrap_or_default();
         warn(&format!(
-            "this member's log ends at term {}, index {}; if other members still have data, save a backup from \
-             each, and restore the one with the highest term, and among those the highest index",
+            "this member's log ends at term {}, index {} of cluster {cluster:x}; if other members still have data, \
+             save a backup from each. Within a cluster, the highest term is the latest, and then the highest index. \
+             Of different clusters, the one with the highest revision is",
             last.term, last.index
         ));
 
