@@ -6,6 +6,8 @@ use std::ffi::OsString;
 
 use clap::{ArgAction, Args};
 
+use crate::child::runnable;
+
 /// Maximum length of a label in bytes, as the server enforces it.
 const LABEL_BYTES_MAX: usize = 256;
 
@@ -20,8 +22,13 @@ pub struct LabelOptions {
 impl LabelOptions {
     /// Returns the labels of a holder, waiter or candidate: host, process ID and command.
     pub fn labels(&self, command: &[OsString]) -> BTreeMap<String, String> {
-        let shown = command.iter().take(if self.hide_arguments { 1 } else { LABEL_BYTES_MAX });
-        let words: Vec<_> = shown.map(|word| word.to_string_lossy()).collect();
+        let shown = match command {
+            _ if !self.hide_arguments => command,
+            [program, ..] if runnable::check(program).is_ok() => &command[..1],
+            // A word that is no program may be a whole command line, or the assignment of a password.
+            _ => &[],
+        };
+        let words: Vec<_> = shown.iter().map(|word| word.to_string_lossy()).collect();
 
         BTreeMap::from([
             ("host".to_owned(), hostname()),
@@ -62,4 +69,17 @@ fn truncate_label(text: &str) -> String {
         end -= 1;
     }
     text[..end].to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn first_word_is_published_only_if_it_is_a_program() {
+        for (word, label) in [("sh", "sh"), ("PASSWORD=made-up", ""), ("sh -pmade-up", "")] {
+            let labels = LabelOptions { hide_arguments: true }.labels(&[word.into(), "-c".into()]);
+            assert_eq!(labels["command"], label);
+        }
+    }
 }

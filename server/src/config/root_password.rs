@@ -26,17 +26,23 @@ impl fmt::Debug for RootPassword {
     }
 }
 
-/// Removes the variables of the password, and returns it. An empty variable counts as unset.
+/// Removes the variables of the password, and returns it. An empty variable usually comes from an
+/// unset one in a Compose file, so it counts as unset only if the server `may_be_open`.
 pub(super) fn take(
     variables: &mut Vec<(String, OsString)>,
+    may_be_open: bool,
     files: Files<'_>,
 ) -> Result<Option<RootPassword>, Error> {
     let taken = variables.extract_if(.., |(variable, _)| VARIABLES.contains(&variable.as_str()));
-    let given: Vec<_> = taken.filter(|(_, value)| !value.is_empty()).collect();
-    let (variable, value) = match &given[..] {
-        [] => return Ok(None),
-        [only] => only,
-        [(one, _), (other, _), ..] => {
+    let (empty, given): (Vec<_>, Vec<_>) = taken.partition(|(_, value)| value.is_empty());
+    let (variable, value) = match (&given[..], &empty[..]) {
+        ([], [(variable, _), ..]) if !may_be_open => {
+            let remedy = "set it, remove it, or set ALLOW_NONE_AUTHENTICATION=yes";
+            return Err(Error::check(format!("{variable} is empty; {remedy}")));
+        }
+        ([], _) => return Ok(None),
+        ([only], _) => only,
+        ([(one, _), (other, _), ..], _) => {
             return Err(Error::check(format!("{one} and {other} are both set; remove one of them")));
         }
     };

@@ -106,11 +106,11 @@ pub(super) fn gather(
     let mut variables = sorted_variables(environment);
     let mut sources = Sources::default();
     environment::remove_client_variables(&mut variables, &mut sources.warnings);
-    match root_password::take(&mut variables, files) {
+    let is_open_by_choice = container::allows_no_authentication(&variables);
+    match root_password::take(&mut variables, is_open_by_choice, files) {
         Ok(password) => sources.root_password = password,
         Err(error) => sources.errors.push(error),
     }
-    let is_open_by_choice = container::allows_no_authentication(&variables);
 
     let file_to_check = check.as_ref().and_then(|check| check.file.clone());
     match file_to_check.or_else(|| config_file_path(&pairs, &variables)) {

@@ -35,6 +35,8 @@ fn new_names_ids_zones_and_hosts_with_control_characters_are_refused() {
             ("/v1/elections/campaign", json!({"name": text, "candidate_id": "a", "session_id": session})),
             ("/v1/elections/campaign", json!({"name": "a", "candidate_id": text, "session_id": session})),
             ("/v1/elections/policy", json!({"name": text, "set": {"settle_s": 1}})),
+            ("/v3/auth/user/add", json!({"name": text, "password": "a"})),
+            ("/v3/auth/role/add", json!({"name": text})),
         ] {
             let (_, response) = caller.send(path, &request);
             assert!(

@@ -112,7 +112,7 @@ fn name_of_a_binary_as_the_first_argument_gets_a_hint() {
 fn image_starts_on_an_empty_directory_only_after_a_choice() {
     let home = tempfile::tempdir().unwrap();
     let line = format!("container --data-dir {}", home.path().display());
-    for environment in [&[][..], &[("ALLOW_NONE_AUTHENTICATION", "no"), ("ETCD_ROOT_PASSWORD", "")]] {
+    for environment in [&[][..], &[("ALLOW_NONE_AUTHENTICATION", "no")]] {
         let (code, text) = error_with_env(&format!("{line} --auto-tls"), environment);
         assert!(code == 1 && text.contains("ALLOW_NONE_AUTHENTICATION=yes"), "{text}");
     }
@@ -127,4 +127,14 @@ fn image_starts_on_an_empty_directory_only_after_a_choice() {
     }
     fs::write(home.path().join("IDENTITY"), "").unwrap();
     run_with_env(&line, &[]);
+}
+
+#[test]
+fn empty_root_password_is_refused_unless_the_server_may_be_open() {
+    let (line, empty) = ("--name a", ("ETCD_ROOT_PASSWORD", ""));
+    let (code, text) = error_with_env(line, &[empty]);
+    assert!(code == 1 && text.contains("ETCD_ROOT_PASSWORD is empty"), "{text}");
+
+    run_with_env(line, &[empty, ("ALLOW_NONE_AUTHENTICATION", "yes")]);
+    run_with_env(line, &[empty, ("TENURE_ROOT_PASSWORD", "secret")]);
 }

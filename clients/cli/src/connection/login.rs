@@ -84,9 +84,8 @@ impl Login {
         let mut user = self.user.as_deref();
         let mut password = self.separate_password().or(self.prompted_password.get()).map(String::as_str);
 
-        // The child would otherwise inherit the password of another user.
-        if self.password.is_some()
-            && password.is_none()
+        // The child would otherwise inherit the password of another user, or log this one as a name.
+        if password.is_none()
             && let Some((name, own_password)) = user.and_then(|user| user.split_once(':'))
         {
             (user, password) = (Some(name), Some(own_password));

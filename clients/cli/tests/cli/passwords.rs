@@ -139,4 +139,8 @@ fn password_in_the_user_flag_wins_over_the_variable_also_for_a_child() {
         .output()
         .unwrap();
     assert!(output.status.success() && output.stdout.starts_with(b"root"), "{output:?}");
+
+    let line = ["lock", "a", "--user=root:password-of-root", "--endpoints", &endpoint];
+    let name = crate::fixture::run_ok(&[&line[..], &["--", "printenv", "TENURE_USER"]].concat());
+    assert_eq!(name.trim(), "root");
 }

@@ -175,6 +175,7 @@ impl Auth for AuthService {
         request: Request<AuthUserAddRequest>,
     ) -> Result<Response<AuthUserAddResponse>, Status> {
         let AuthUserAddRequest { name, password, options, .. } = request.get_ref().clone();
+        check_new_name(&name)?;
         let no_password = options.is_some_and(|options| options.no_password);
         // Like etcd, this ignores a hash that the client sends.
         let password_hash = if no_password { Bytes::new() } else { self.hash_password(password, "").await? };
@@ -254,6 +255,7 @@ impl Auth for AuthService {
         &self,
         request: Request<AuthRoleAddRequest>,
     ) -> Result<Response<AuthRoleAddResponse>, Status> {
+        check_new_name(&request.get_ref().name)?;
         let header = self.write_as_caller(request, |request| Change::RoleAdd(request.name)).await?;
         Ok(Response::new(AuthRoleAddResponse { header }))
     }
@@ -316,4 +318,12 @@ impl Auth for AuthService {
         let header = self.write_as_caller(request, Change::RoleRevokePermission).await?;
         Ok(Response::new(AuthRoleRevokePermissionResponse { header }))
     }
+}
+
+fn check_new_name(name: &str) -> Result<(), Status> {
+    if name.contains(char::is_control) {
+        let text = "tenure: the name must not contain control characters";
+        return Err(ErrorKind::Refused.status(Code::InvalidArgument, text));
+    }
+    Ok(())
 }
