@@ -105,9 +105,7 @@ use crate::transport::{ServiceEntry, Services};
 use compactor::{Compactor, internal_bytes_max};
 use corruption_check::CorruptionCheck;
 use forwarding::{PendingProposals, RemoteReadIndex};
-use leases::SharedLessor;
 use listeners::ApplyListeners;
-use peer_secret::PeerSecret;
 use quota::WhenFull;
 use reconciler::{Recipe, Recipes, Reconciler};
 use token_clock::TokenClock;
@@ -251,16 +249,7 @@ impl Node {
         let view = Arc::new(View::new(machine, store));
         let recorder = Recorder::new(view.clone(), clock.clone(), &settings);
         let (sweeper, sweeper_task) = Sweeper::new(view.clone(), recorder.clone(), settings.sweep);
-        let listeners = Arc::new(ApplyListeners {
-            recorder,
-            watches: Watches::new(view.clone(), settings.recent_change_bytes_max),
-            shared_lessor: new_lessor(&settings, view.clone(), clock.clone()),
-            sweeper: sweeper.clone(),
-            membership: members::MembershipTracker::new(member_id, view.clone(), peers.clone()),
-            pending: pending.clone(),
-            peer_secret: PeerSecret { view: view.clone(), peers: peers.clone() },
-        });
-        listeners.peer_secret.refresh();
+        let listeners = ApplyListeners::new(&settings, &view, &clock, &peers, recorder, &sweeper, &pending);
 
         let consensus =
             start_consensus(&settings, wal.clone(), view.clone(), listeners.clone(), &peers).await?;
@@ -473,10 +462,6 @@ fn raft_options(settings: &Settings) -> raft::Options {
         record_bytes_max: settings.record_bytes_max,
         meters: settings.meters.clone(),
     }
-}
-
-fn new_lessor(settings: &Settings, view: Arc<View>, clock: Arc<dyn Clock>) -> Arc<SharedLessor> {
-    Arc::new(SharedLessor::new(view, settings.lessor, clock, settings.meters.clone()))
 }
 
 fn new_quota(settings: &Settings, compactor: &Compactor, sweeper: &Sweeper) -> Quota {

@@ -9,8 +9,10 @@ use super::forwarding::PendingProposals;
 use super::leases::SharedLessor;
 use super::members::MembershipTracker;
 use super::peer_secret::PeerSecret;
-use super::{Recorder, Sweeper, Watches};
+use super::{Recorder, Settings, Sweeper, View, Watches};
+use crate::peers::Peers;
 use crate::raft::{ApplyListener, LeaderTerm, Reply};
+use crate::runtime::clock::Clock;
 
 pub(super) struct ApplyListeners {
     pub recorder: Recorder,
@@ -20,6 +22,32 @@ pub(super) struct ApplyListeners {
     pub pending: Arc<PendingProposals>,
     pub membership: MembershipTracker,
     pub peer_secret: PeerSecret,
+}
+
+impl ApplyListeners {
+    pub fn new(
+        settings: &Settings,
+        view: &Arc<View>,
+        clock: &Arc<dyn Clock>,
+        peers: &Peers,
+        recorder: Recorder,
+        sweeper: &Sweeper,
+        pending: &Arc<PendingProposals>,
+    ) -> Arc<ApplyListeners> {
+        let lessor = SharedLessor::new(view.clone(), settings.lessor, clock.clone(), settings.meters.clone());
+        let peer_secret = PeerSecret { view: view.clone(), peers: peers.clone() };
+        peer_secret.refresh();
+
+        Arc::new(ApplyListeners {
+            recorder,
+            watches: Watches::new(view.clone(), settings.recent_change_bytes_max),
+            shared_lessor: Arc::new(lessor),
+            sweeper: sweeper.clone(),
+            membership: MembershipTracker::new(settings.member, view.clone(), peers.clone()),
+            pending: pending.clone(),
+            peer_secret,
+        })
+    }
 }
 
 impl ApplyListener for ApplyListeners {
