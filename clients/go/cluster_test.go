@@ -29,6 +29,8 @@ import (
 func withoutClusterID(ctx context.Context) context.Context {
 	entries, _ := metadata.FromOutgoingContext(ctx)
 	entries.Delete("tenure-cluster-id")
+	// A server that ignores the ID does not know this either.
+	entries.Delete("tenure-reached")
 	return metadata.NewOutgoingContext(ctx, entries)
 }
 
