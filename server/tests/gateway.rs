@@ -217,9 +217,16 @@ fn unknown_fields_are_reported_or_rejected_in_strict_mode() {
         |path: &str, headers: &str, body: &str| Request { headers, ..Request::post(path, body) }.send(port);
 
     let body = r#"{"locks":[{"name":"a"}],"owner_id":"x","wait_msec":0}"#;
-    let rejected = post("/v1/locks/acquire", "Prefer: handling=strict\r\n", body);
+    let rejected = post("/v1/locks/acquire", "", body);
     assert_eq!(rejected.status, 400, "{rejected:?}");
     assert!(rejected.body.contains("wait_msec (did you mean wait_ms?)"), "{rejected:?}");
+
+    let response = post("/v1/locks/inspect", "Prefer: handling=lenient\r\n", r#"{"name":"a","later":1}"#);
+    assert_eq!(
+        (response.status, response.header("tenure-unknown-fields")),
+        (200, Some("later")),
+        "{response:?}"
+    );
 
     // The unknown field is ignored, and the response names it.
     let response = post("/v3/kv/put", "", r#"{"key":"YQ==","vaule":"Yg=="}"#);

@@ -177,7 +177,7 @@ export class Cluster {
    */
   async #send(address, bodies, signal) {
     /** @type {Record<string, string>} */
-    const headers = { "content-type": "application/json" };
+    const headers = { "content-type": "application/json", prefer: "handling=lenient" };
     // A proxy may use `Authorization` for a login of its own.
     if (this.#login.token) headers[this.isDirect ? "authorization" : "grpc-metadata-token"] = this.#login.token;
 

@@ -51,7 +51,7 @@ pub async fn call<F: Future<Output = Response<Body>>>(
     body_bytes_max: usize,
 ) -> Response<Body> {
     let (head, body) = request.into_parts();
-    let strict = unknown::is_strict(&head.headers);
+    let strict = unknown::is_strict(head.uri.path(), &head.headers);
     let charge = Charge::new(methods::Method::at(head.uri.path()));
     if route.client_streaming {
         let messages = StreamBody::new(Box::pin(request_frames(route, body, charge, body_bytes_max, strict)));

@@ -1,7 +1,7 @@
-//! Fields of a JSON request that its message does not have. etcd's gateway ignores them, so that
-//! newer clients can call older servers, but then a misspelt `wait_ms` waits without limit. So the
-//! response names these fields. A client can have such a request refused with `Prefer:
-//! handling=strict` (RFC 7240).
+//! Fields of a JSON request that its message does not have. Tenure's own services refuse them, because
+//! a misspelt `exit_code` would record a success. etcd's ignore them, as its gateway does, and the
+//! response names them. A client chooses otherwise with `Prefer: handling=lenient` or `strict`
+//! (RFC 7240).
 
 use std::fmt;
 
@@ -69,11 +69,14 @@ impl fmt::Display for UnknownField {
     }
 }
 
-/// Returns whether the client wants a request with unknown fields to be refused.
-pub fn is_strict(headers: &HeaderMap) -> bool {
-    let preferences = headers.get_all(PREFER).iter().filter_map(|value| value.to_str().ok());
-    let mut preferences = preferences.flat_map(|value| value.split([',', ';'])).map(str::trim);
-    preferences.any(|preference| preference.replace('"', "").eq_ignore_ascii_case("handling=strict"))
+/// Returns whether a request for `path` is refused if it has unknown fields.
+pub fn is_strict(path: &str, headers: &HeaderMap) -> bool {
+    let prefers = |wanted: &str| {
+        let preferences = headers.get_all(PREFER).iter().filter_map(|value| value.to_str().ok());
+        let mut preferences = preferences.flat_map(|value| value.split([',', ';'])).map(str::trim);
+        preferences.any(|preference| preference.replace('"', "").eq_ignore_ascii_case(wanted))
+    };
+    prefers("handling=strict") || (path.starts_with("/v1/") && !prefers("handling=lenient"))
 }
 
 /// Returns the value of [`UNKNOWN_FIELDS`], or `None` if all fields are known.
@@ -128,14 +131,14 @@ mod tests {
         let parses_as_strict = |value: &str| {
             let mut headers = HeaderMap::new();
             headers.insert(PREFER, value.parse().unwrap());
-            is_strict(&headers)
+            is_strict("/v3/kv/put", &headers)
         };
 
         assert!(parses_as_strict("handling=strict") && parses_as_strict("wait=5, Handling=\"strict\"; x=1"));
         assert!(
             !parses_as_strict("handling=lenient")
                 && !parses_as_strict("strict")
-                && !is_strict(&HeaderMap::new())
+                && !is_strict("/v3/kv/put", &HeaderMap::new())
         );
     }
 }

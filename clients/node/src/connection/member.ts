@@ -23,6 +23,9 @@ export interface Limits {
   stops: Stops;
 }
 
+/** An older member lacks the newest fields. */
+const HEADERS = { "content-type": "application/json", prefer: "handling=lenient" };
+
 export interface Exchange extends Limits {
   path: string;
   headers: Record<string, string>;
@@ -65,7 +68,7 @@ export class Member {
   async send(exchange: Exchange): Promise<Reply> {
     const { path, giveUp, stops, stream } = exchange;
     throwIfStopped(stops);
-    const headers = { ...exchange.headers, host: this.name, "content-type": "application/json" };
+    const headers = { ...exchange.headers, host: this.name, ...HEADERS };
     const request = http.request({ agent: this.#agent, method: "POST", path, headers });
     const stopwatch = new Stopwatch();
     let isSent = false;

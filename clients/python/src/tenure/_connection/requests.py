@@ -19,6 +19,8 @@ def encode(
     """Return the HTTP request. Each of the further `headers` must end with CRLF."""
     body = _JSON.encode(message).encode()
     head = f"POST {path} HTTP/1.1\r\nHost: {member.address.host_header}\r\nContent-Length: {len(body)}\r\n"
+    # An older member lacks the newest fields.
+    head += "Prefer: handling=lenient\r\n"
     if timeline.cluster_id:
         head += f"Grpc-Metadata-Tenure-Cluster-Id: {timeline.cluster_id:x}\r\n"
     if token == AUTH_DISABLED:
