@@ -103,6 +103,8 @@ pub struct Running {
     /// The command's own process has exited.
     has_exited: bool,
     has_timed_out: bool,
+    /// The command was asked to stop while its own process ran.
+    was_asked_to_stop: bool,
     /// The supervisor has ended.
     finished: bool,
 }
@@ -237,6 +239,7 @@ impl Running {
             loss_reason: None,
             has_exited: false,
             has_timed_out: false,
+            was_asked_to_stop: false,
             finished: false,
         })
     }
@@ -247,17 +250,21 @@ impl Running {
     /// has passed, it is also killed after a grace period, and an error is returned. Signals are
     /// forwarded to the command.
     pub async fn wait(
-        self,
+        &mut self,
         loss: impl Future<Output = Lost>,
         request: impl Future<Output = String>,
     ) -> Result<u8, Failure> {
         self.wait_delaying_stop(loss, request, async {}).await
     }
 
+    pub fn was_asked_to_stop(&self) -> bool {
+        self.was_asked_to_stop
+    }
+
     /// Waits like [`Running::wait`], but runs `before_stop` before a termination signal or
     /// `--timeout` stops the command.
     pub async fn wait_delaying_stop(
-        mut self,
+        &mut self,
         loss: impl Future<Output = Lost>,
         request: impl Future<Output = String>,
         before_stop: impl Future<Output = ()>,
@@ -301,6 +308,7 @@ impl Running {
                     self.record_loss(reason);
                 }
                 reason = &mut request, if self.loss_reason.is_none() && !self.has_timed_out => {
+                    self.was_asked_to_stop |= !self.has_exited;
                     self.control.send(&Instruction::Signal(Signal::TERM));
                     warn(&format!("{reason}: stopping the command"));
                 }
@@ -432,6 +440,7 @@ impl Running {
     /// send, and one that follows after [`signals::BURST`] kills the command. At a terminal, the
     /// command has already received Ctrl-C and Ctrl-\ itself.
     fn forward_signal(&mut self, signal: Signal) -> Option<Instruction> {
+        self.was_asked_to_stop |= signals::is_stop(signal) && !self.has_exited;
         let from_keyboard = matches!(signal, Signal::INT | Signal::QUIT);
         if !self.has_own_group && from_keyboard {
             return None;

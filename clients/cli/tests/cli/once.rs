@@ -290,6 +290,31 @@ fn failed_signalled_and_interrupted_runs_are_shown_and_retried() {
 }
 
 #[test]
+fn job_that_exits_with_zero_after_a_request_to_stop_has_failed() {
+    let member = Single::start(&[]);
+    let dir = tempfile::tempdir().unwrap();
+    let marker = dir.path().join("running");
+    let script = format!("trap 'exit 0' TERM; touch {}; sleep 600 & wait", marker.display());
+    let job = Running::start(&[
+        "lock",
+        "job",
+        "--once-per=1d",
+        "--endpoints",
+        &member.address(),
+        "--",
+        "sh",
+        "-c",
+        &script,
+    ]);
+    until("the command runs", || marker.exists());
+
+    job.signal(Signal::TERM);
+    assert_eq!(job.wait_exit_code(), 1);
+    assert_eq!(last_run(&member, "job")["state"], "failed");
+    assert_eq!(member.ok("lock job --rerun -- echo ran"), "ran\n");
+}
+
+#[test]
 fn records_of_other_clients_are_escaped_and_invalid_ones_hide_no_lock() {
     let member = Single::start(&[]);
     assert!(!member.ok("ls -o json").contains("jobs"));

@@ -265,7 +265,7 @@ impl Elect {
         environment.push(("TENURE_EPOCH", term.epoch().to_string()));
         warn(&format!("leading {}, epoch {}, token {}", term.name(), term.epoch(), term.token()));
 
-        let running = Running::start(Job {
+        let mut running = Running::start(Job {
             command: self.command.clone(),
             environment,
             held: Some(Held::clone(term)),

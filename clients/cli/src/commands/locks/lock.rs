@@ -232,7 +232,7 @@ impl AcquireArgs {
     async fn run_command(&self, grant: &Locked, slot: Option<i64>) -> Result<u8, Failure> {
         let mut environment = environment(grant, &self.endpoints);
         environment.extend(slot.map(|slot| ("TENURE_SLOT", slot.to_string())));
-        let running = Running::start(Job {
+        let mut running = Running::start(Job {
             command: self.command.clone(),
             environment,
             held: Some(grant.held()),
@@ -244,7 +244,13 @@ impl AcquireArgs {
             let request = grant.release_requested().await;
             format!("{} requested the release of the lock: {}", request.by, request.reason)
         };
-        let result = running.wait(wait_for_loss(grant), request).await;
+        let result = match running.wait(wait_for_loss(grant), request).await {
+            // Many programs exit with 0 in the middle of their work.
+            Ok(0) if slot.is_some() && running.was_asked_to_stop() => {
+                Err(Failure::failed("the job was asked to stop, and so counts as failed"))
+            }
+            result => result,
+        };
 
         // The few calls that remain are not worth the search for a faster member.
         grant.session().client().clone().ordered_endpoints();

@@ -241,7 +241,7 @@ impl Register {
             tokio::time::sleep(self.shutdown_delay).await;
         };
 
-        let running = Running::start(job).await?;
+        let mut running = Running::start(job).await?;
         let no_stop_request = std::future::pending();
         running.wait_delaying_stop(loss, no_stop_request, leave).await
     }
