@@ -61,8 +61,8 @@ impl Hint {
 }
 
 /// Converts a proxy's HTTP error page to a gRPC status. tonic would otherwise try to decode the
-/// page as a gRPC message.
-pub(crate) fn translate_error_page(response: Response<Body>) -> Response<Body> {
+/// page as a gRPC message. Once the client `has_contact` with its cluster, a page means an outage.
+pub(crate) fn translate_error_page(response: Response<Body>, has_contact: bool) -> Response<Body> {
     let status = response.status();
     if status == StatusCode::OK || response.headers().contains_key("grpc-status") {
         return response;
@@ -70,7 +70,7 @@ pub(crate) fn translate_error_page(response: Response<Body>) -> Response<Body> {
 
     let (code, advice) = match status {
         StatusCode::PAYLOAD_TOO_LARGE => (Code::ResourceExhausted, "; raise its limit for request bodies"),
-        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => (Code::PermissionDenied, ""),
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN if !has_contact => (Code::PermissionDenied, ""),
         _ => (Code::Unavailable, ""),
     };
     let mut response = Status::new(code, format!("a proxy responded with HTTP {status}{advice}")).into_http();
@@ -123,14 +123,13 @@ mod tests {
 
     #[test]
     fn proxy_pages_follow_the_shared_vectors() {
-        for (vector, expected) in vectors("proxy_pages") {
-            let page = Response::builder().status(vector["status"].as_u64().unwrap() as u16);
-            let response = translate_error_page(page.body(Body::empty()).unwrap());
-            assert_eq!(
-                Hint::of(&Status::from_header_map(response.headers()).unwrap(), ""),
-                expected,
-                "{vector}"
-            );
+        for (kind, has_contact) in [("proxy_pages", false), ("proxy_pages_after_contact", true)] {
+            for (vector, expected) in vectors(kind) {
+                let page = Response::builder().status(vector["status"].as_u64().unwrap() as u16);
+                let response = translate_error_page(page.body(Body::empty()).unwrap(), has_contact);
+                let status = Status::from_header_map(response.headers()).unwrap();
+                assert_eq!(Hint::of(&status, ""), expected, "{vector}");
+            }
         }
     }
 }

@@ -132,6 +132,7 @@ impl Acquisition {
         let held = Held::new(self.identity.clone(), Guard { token, ..guard.unwrap_or_default() }, grant);
         self.unreleased = Some(self.session().client().lifecycle().grants.subscribe());
         held.check()?;
+        held.grant().update(|status| status.handle = Some(held.name().to_owned()));
 
         tracing::debug!(name = held.name(), token, "granted");
         self.held = Some(held.clone());
@@ -163,7 +164,7 @@ impl Acquisition {
     /// if the grant was still valid.
     fn invalidate(&mut self) -> Option<i64> {
         let held = self.held.as_ref()?;
-        held.grant().update(|status| status.grace = None);
+        held.grant().update(|status| (status.grace, status.handle) = (None, None));
         if held.check_valid().is_err() {
             return None;
         }

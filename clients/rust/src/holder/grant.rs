@@ -25,6 +25,8 @@ pub(crate) struct Status {
     pub failure: Option<String>,
     /// Never cleared.
     pub end: Option<End>,
+    /// The grant's name, while code that the library does not run may work under it.
+    pub handle: Option<String>,
     /// Keeps a shutdown in its grace period.
     pub grace: Option<watch::Receiver<()>>,
 }

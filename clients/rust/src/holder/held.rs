@@ -11,7 +11,7 @@ use tenure_proto::tenure::v1::Guard;
 use super::acquisition::{Identity, Kind};
 use super::grant::Grant;
 use super::nesting;
-use super::running::CLOSE_GRACE;
+use super::running::{CLOSE_GRACE, Running};
 use super::session::Session;
 use super::state::Loss;
 use crate::api::kv::Kv;
@@ -152,10 +152,17 @@ impl Held {
         self.grant.end(reason, self.limit());
     }
 
+    /// Makes closing wait for work that the library runs, and then release the grant.
+    pub(crate) fn start_work(&self) -> Running {
+        let running = self.session().core().start_work();
+        self.grant.update(|status| status.handle = None);
+        running
+    }
+
     /// Runs `work` if the grant is valid, and drops it once [`Held::time_to_stop`] is zero. Fails if
     /// the grant ended before `work` did. `work` no longer runs when this function returns.
     pub(crate) async fn run_guarded<A: Future>(&self, work: impl FnOnce() -> A) -> Result<A::Output, Error> {
-        let _running = self.session().core().start_work();
+        let _running = self.start_work();
         self.check()?;
         self.supervise(work).await
     }

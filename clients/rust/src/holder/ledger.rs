@@ -89,6 +89,18 @@ impl Ledger {
         }
     }
 
+    /// Returns the names of the unreleased handles, and the ids of all other acquisitions.
+    pub fn handles_and_others(&self) -> (Vec<String>, Vec<i64>) {
+        let (mut handles, mut others) = (Vec::new(), Vec::new());
+        for (id, grant) in &self.live {
+            match grant.as_ref().and_then(|grant| grant.read(|status| status.handle.clone())) {
+                Some(name) => handles.push(name),
+                None => others.push(*id),
+            }
+        }
+        (handles, others)
+    }
+
     pub fn grants(&self) -> impl Iterator<Item = &Grant> {
         self.live.values().flatten()
     }

@@ -291,8 +291,10 @@ impl Session {
     /// `check` and `lost` report the closing immediately. Work started by `run` gets 5 s to return
     /// before it is dropped, and the session is renewed until then. Work that blocks makes this
     /// method fail after 10 s, but keeps its grant until it returns. If called from
-    /// such work, this method returns immediately and closing completes in the background. Work
-    /// under a manually managed [`Locked`](crate::Locked) is not awaited, so stop it first.
+    /// such work, this method returns immediately and closing completes in the background.
+    ///
+    /// Code may still work under a [`Locked`](crate::Locked) or a term that is neither released nor
+    /// dropped. If there is one, the session is no longer renewed, and is left to expire.
     pub async fn close(&self) -> Result<(), Error> {
         let closing = tokio::spawn(self.handle.core.clone().close());
 
@@ -435,6 +437,15 @@ impl SessionCore {
         let was_alive = self.closing_since() < Some(self.deadline().stop_at());
         if was_alive && self.state() == State::Lost(Loss::NotRenewed) {
             return Err(self.error(Loss::NotRenewed));
+        }
+
+        let (handles, others) = self.ledger.lock().handles_and_others();
+        if !handles.is_empty() {
+            tracing::warn!(
+                names = handles.join(", "),
+                "closed before a release; the session is left to expire"
+            );
+            return if others.is_empty() { Ok(()) } else { self.end_acquisitions(others).await };
         }
 
         let result = if self.is_plain_lease {

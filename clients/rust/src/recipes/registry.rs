@@ -1,6 +1,8 @@
 //! The service registry: registers an instance and keeps its registration alive and current.
 //! `resolver` finds the instances of others.
 
+mod heartbeats;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -8,7 +10,6 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::{AbortHandle, Abortable, BoxFuture};
 use parking_lot::Mutex;
-use tenure_proto::tenure::v1::heartbeat_result::Outcome as HeartbeatOutcome;
 use tenure_proto::tenure::v1::register_response::Outcome as RegisterOutcome;
 use tenure_proto::tenure::v1::set_instance_request::Change;
 use tenure_proto::tenure::v1::set_instance_response::Outcome as SetOutcome;
@@ -17,18 +18,17 @@ use tenure_proto::tenure::v1::{
     RegisterResponse, Registration, SetInstanceRequest, SetInstanceResponse,
 };
 use tokio::sync::{Notify, watch};
-use tonic::Code;
 
+use self::heartbeats::{Confirmation, keep_registered, register_first};
 use super::check::{Check, CheckResult, CheckTimes};
 use super::machine::with_machine;
 use super::resolver::Resolver;
 use crate::api::stubs::registry;
 use crate::connection::backoff::Backoff;
 use crate::connection::client::{Client, Retry};
-use crate::connection::clock::{Moment, seconds, sleep_until, unix_ms, whole_seconds};
+use crate::connection::clock::{unix_ms, whole_seconds};
 use crate::connection::error::Error;
 use crate::connection::lifecycle::Resource;
-use crate::connection::pin::Generation;
 
 /// The [`Error::reason`] of a refused registration whose id belongs to another live process.
 pub const ALREADY_REGISTERED: &str = "ALREADY_REGISTERED";
@@ -229,49 +229,41 @@ impl Instance {
 
     /// Registers the instance, and starts its heartbeats and its health check. Fails with the
     /// reason [`ALREADY_REGISTERED`] if another live process has the id, unless
-    /// [`Instance::takeover`] is set.
+    /// [`Instance::takeover`] is set. In an outage that outlasts the request timeout, it logs a warning
+    /// and continues in the background.
     pub async fn register(self) -> Result<Registered, Error> {
-        if self.client.lifecycle().is_shutting_down() {
-            return Err(Error::Closed);
+        let first = self.first_attempt().await;
+        match first {
+            Err(error) if !error.is_transient() => Err(error),
+            first => self.start(first).await,
         }
+    }
 
-        let service = self.registration.service.clone();
-        let id = self.registration.id.clone();
-        let desired = Desired { registration: self.registration, health: self.health, note: String::new() };
+    /// Like [`Instance::register`], but also fails in an outage.
+    pub async fn register_now(self) -> Result<Registered, Error> {
+        let first = self.first_attempt().await?;
+        self.start(Ok(first)).await
+    }
 
-        let sent = Moment::now();
-        let request = RegisterRequest { takeover: self.takeover, ..desired.register_request() };
-        let generation = self.client.generation();
-        let send = |channel, request| async move { registry(channel).register(request).await };
-        let response = self.client.call(Retry::Stateless, request, send).await?;
-        self.client.pool().look_for_split();
+    async fn first_attempt(&self) -> Result<Confirmation, Error> {
+        register_first(&self.client, &self.desired(), self.takeover).await
+    }
 
-        let ttl = match response.outcome() {
-            // At least one second, so that heartbeats cannot spin.
-            RegisterOutcome::Registered => seconds(response.ttl_s.max(1)),
-            RegisterOutcome::AlreadyRegistered => {
-                let text = format!(
-                    "instance {id} of {service} is already registered by another process; give each \
-                     replica its own id, or enable takeover if this is a restart"
-                );
-                let reason = ALREADY_REGISTERED.to_owned();
-                return Err(Error::Refused { code: Code::FailedPrecondition, reason, text });
-            }
-            RegisterOutcome::Superseded | RegisterOutcome::Deregistered | RegisterOutcome::Unspecified => {
-                return Err(Error::refused(format!(
-                    "instance {id} of {service} was registered or deregistered after this process started; \
-                     check the system clock"
-                )));
-            }
-        };
+    fn desired(&self) -> Desired {
+        Desired { registration: self.registration.clone(), health: self.health, note: String::new() }
+    }
 
+    async fn start(self, first: Result<Confirmation, Error>) -> Result<Registered, Error> {
         let shared = Arc::new(Shared {
-            desired: Mutex::new(desired),
+            desired: Mutex::new(self.desired()),
             drain: Mutex::default(),
             check: Mutex::default(),
             changed: Notify::new(),
             stopped: watch::Sender::new(false),
             was_removed: AtomicBool::new(false),
+            may_be_anothers: AtomicBool::new(first.is_err() && !self.takeover),
+            failure: Mutex::default(),
+            has_new_failure: Notify::new(),
             client: self.client.clone(),
         });
         self.client.lifecycle().adopt(shared.clone()).await?;
@@ -281,7 +273,7 @@ impl Instance {
         }
 
         // Use separate tasks, so that a blocking health check does not delay heartbeats.
-        shared.spawn(send_heartbeats(shared.clone(), generation, ttl, sent));
+        shared.spawn(keep_registered(shared.clone(), first, self.takeover));
         shared.set_check(self.check);
         Ok(Registered { shared })
     }
@@ -311,6 +303,11 @@ struct Shared {
     stopped: watch::Sender<bool>,
     /// Someone else has deregistered the instance.
     was_removed: AtomicBool,
+    /// The instance is not registered yet, and another process may have its id.
+    may_be_anothers: AtomicBool,
+    /// The reason that was last logged since the instance was registered.
+    failure: Mutex<Option<Error>>,
+    has_new_failure: Notify,
     client: Client,
 }
 
@@ -395,6 +392,16 @@ impl Registered {
         let _ = stopped.wait_for(|stopped| *stopped).await;
     }
 
+    /// Waits for a new reason why the instance cannot be kept registered. It keeps trying. Cancel-safe.
+    pub async fn next_failure(&self) -> Error {
+        loop {
+            self.shared.has_new_failure.notified().await;
+            if let Some(error) = self.shared.failure.lock().clone() {
+                return error;
+            }
+        }
+    }
+
     /// Returns whether [`Registered::replaced`] has completed because someone else deregistered the
     /// instance.
     pub fn was_removed(&self) -> bool {
@@ -416,6 +423,10 @@ impl Resource for Shared {
     /// Stops the heartbeats and checks immediately. The returned future deregisters the instance.
     fn close(self: Arc<Self>) -> BoxFuture<'static, Result<(), Error>> {
         self.stopped.send_replace(true);
+        // The call would also remove the instance of an earlier process.
+        if self.may_be_anothers.load(Ordering::Relaxed) {
+            return Box::pin(async { Ok(()) });
+        }
 
         let (service, id) = self.desired.lock().identity();
         let incarnation = self.desired.lock().registration.incarnation;
@@ -483,87 +494,6 @@ fn is_registered(response: &RegisterResponse, registration: &Registration) -> bo
     }
 }
 
-/// Sends a heartbeat about every third of the TTL. If the server no longer knows the instance, or
-/// the cluster was recovered, registers it again and restores its drain. Returns once the instance
-/// has been replaced by another process or deregistered. `generation` and `sent` are those of the
-/// initial registration.
-async fn send_heartbeats(
-    shared: Arc<Shared>,
-    mut generation: Generation,
-    mut ttl: Duration,
-    mut sent: Moment,
-) {
-    let client = &shared.client;
-    let mut backoff = Backoff::default();
-    let mut must_restore_drain = false;
-    let mut round_trip = Duration::ZERO;
-
-    loop {
-        if must_restore_drain {
-            must_restore_drain = shared.restore_drain().await.is_err();
-        }
-
-        // The jitter keeps many instances from sending in step. A health change is sent at once.
-        let due = sent.after((ttl / 3).mul_f64(rand::random_range(0.9..1.1)));
-        tokio::select! {
-            () = sleep_until(due) => {}
-            () = shared.changed.notified() => {}
-        }
-
-        let mut desired = shared.desired.lock().clone();
-        let attempt_start = Moment::now();
-        // The timeout adapts to a slow link, but leaves time to try another member.
-        let timeout = (2 * round_trip).clamp(ttl / 6, ttl / 2);
-        let attempt = client
-            .call_once(timeout, |channel| async { registry(channel).beat(desired.heartbeat()).await })
-            .await;
-        round_trip = Moment::now().since(attempt_start);
-        let (route, result) = match attempt {
-            Ok((route, response)) => (route, response.results.into_iter().next().unwrap_or_default()),
-            Err(_) => {
-                // Retry after this pause even if no heartbeat is due: it may carry a new health.
-                shared.trigger_heartbeat_after(backoff.next_delay().min(ttl / 6)).await;
-                continue;
-            }
-        };
-
-        // A recovered cluster may have an older description, or an earlier process with this id.
-        let is_recovered = route.generation != generation;
-        match if is_recovered { HeartbeatOutcome::NotRegistered } else { result.outcome() } {
-            HeartbeatOutcome::Alive => {
-                backoff = Backoff::default();
-                ttl = renewed_ttl(result.ttl_s, ttl);
-                sent = attempt_start;
-            }
-            // The registry has lost the instance, or sent no result. Register in either case.
-            HeartbeatOutcome::NotRegistered | HeartbeatOutcome::Unspecified => {
-                // A draining instance must not be routable until its drain is restored.
-                must_restore_drain = shared.drain.lock().is_some();
-                if must_restore_drain {
-                    desired.health = Health::Starting;
-                }
-                let request = RegisterRequest { takeover: is_recovered, ..desired.register_request() };
-                match client.within(route.generation).admin().register(request).await {
-                    Ok(response) if is_registered(&response, &desired.registration) => {
-                        client.pool().look_for_split();
-                        generation = route.generation;
-                        ttl = renewed_ttl(response.ttl_s, ttl);
-                        sent = attempt_start;
-                    }
-                    Ok(response) => {
-                        let was_removed = response.outcome() == RegisterOutcome::Deregistered;
-                        shared.was_removed.store(was_removed, Ordering::Relaxed);
-                        return shared.mark_replaced();
-                    }
-                    // The next heartbeat leads here again.
-                    Err(_) => shared.trigger_heartbeat_after(backoff.next_delay().min(ttl / 6)).await,
-                }
-            }
-            HeartbeatOutcome::Superseded => return shared.mark_replaced(),
-        }
-    }
-}
-
 impl Shared {
     /// Ends the current health check, and starts `check`.
     fn set_check(self: &Arc<Self>, check: Option<Check>) {
@@ -588,6 +518,17 @@ impl Shared {
         desired.health = health;
         desired.note = note;
         self.changed.notify_one();
+    }
+
+    /// Logs a new reason why the instance is not registered. All outages count as one reason.
+    fn report(&self, error: Error) {
+        let reason = |error: &Error| matches!(error, Error::Refused { .. }).then(|| error.to_string());
+        let previous = self.failure.lock().replace(error.clone());
+        if error != Error::Closed && previous.as_ref().map(reason) != Some(reason(&error)) {
+            let (service, id) = self.desired.lock().identity();
+            tracing::warn!(service, id, %error, "cannot keep the instance registered");
+            self.has_new_failure.notify_one();
+        }
     }
 
     /// Sleeps for `pause`, then makes the next heartbeat due at once.
@@ -631,10 +572,4 @@ impl Shared {
             }
         });
     }
-}
-
-/// Returns the TTL in a response, or `previous` if the response has no TTL because the
-/// instance is bound to a session.
-fn renewed_ttl(ttl_s: i64, previous: Duration) -> Duration {
-    if ttl_s > 0 { seconds(ttl_s) } else { previous }
 }

@@ -51,6 +51,39 @@ async fn job_that_close_drops_fails() {
 }
 
 #[tokio::test]
+async fn close_leaves_a_handle_to_expire() {
+    let cluster = Cluster::single();
+    let client = cluster.client();
+    let session = client.session(Duration::from_secs(600)).await.unwrap();
+    let locked = client.lock("job").session(&session).acquire().await.unwrap();
+    let waiter = client.lock("job").session(&session);
+    let waiting = tokio::spawn(async move { waiter.acquire().await.map(drop) });
+    let lock = cluster.client().lock("job");
+    wait_until("the waiter queues", || async { !lock.inspect().await.unwrap().waiters.is_empty() }).await;
+
+    with_timeout(client.close()).await.unwrap();
+    assert!(locked.check().is_err() && waiting.await.unwrap().is_err());
+    let state = lock.inspect().await.unwrap();
+    assert_eq!((state.holders.len(), state.waiters.len()), (1, 0));
+}
+
+#[tokio::test]
+async fn registration_outlasts_an_outage_at_its_start() {
+    let mut cluster = Cluster::single();
+    cluster.kill(0);
+    let options = Options { request_timeout: Duration::from_millis(500), ..Options::default() };
+    let client = Client::with_options(cluster.endpoint(), options).unwrap();
+    let instance = client.registry().instance("web", "a").endpoint("", "127.0.0.1", 80);
+    assert!(instance.clone().register_now().await.is_err_and(|error| error.is_temporary()));
+
+    let registered = instance.register().await.unwrap();
+    assert!(with_timeout(registered.next_failure()).await.is_temporary());
+    cluster.restart(0);
+    let resolver = cluster.client().registry().resolve("web").await.unwrap();
+    wait_until("the instance is registered", || async { resolver.pick().is_some() }).await;
+}
+
+#[tokio::test]
 async fn shutdown_keeps_a_lock_until_its_handle_is_released() {
     let cluster = Cluster::single();
     let client = cluster.client();

@@ -44,7 +44,7 @@ pub async fn register(context: Context, service: &'static str) {
         } else {
             // A refusal is expected while the tombstone of the previous registration lasts.
             let instance = context.client.registry().instance(service, instance_id(context.index));
-            instance.ttl(context.ttl()).takeover().register().await.ok()
+            instance.ttl(context.ttl()).takeover().register_now().await.ok()
         };
         let Some(registered) = started else {
             context.pause(500).await;
@@ -113,7 +113,7 @@ async fn register_new_id(context: &Context, health: Health) -> Option<(Registere
     context.record().pool_ids.push((context.index, id.clone()));
 
     let instance = context.client.registry().instance(POOL, &id).ttl(context.ttl()).health(health);
-    Some((instance.register().await.ok()?, id))
+    Some((instance.register_now().await.ok()?, id))
 }
 
 /// Returns whether an instance is routable, or the lookup has failed.

@@ -38,7 +38,7 @@ impl Deref for Started {
 impl Started {
     /// Records the start of `slot`. Releases the lock instead if the slot is done or on an error.
     pub(super) async fn begin(locked: Locked, slot: Slot) -> Result<Start, Error> {
-        let running = Some(locked.session().core().start_work());
+        let running = Some(locked.start_work());
         locked.check()?;
 
         let not_started = match retry_while_held(&locked, || claim(&locked, slot)).await {

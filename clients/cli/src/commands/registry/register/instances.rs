@@ -67,7 +67,7 @@ impl Instances {
         let instance = if checks_first { with_first_result(instance, &plan).await } else { instance };
         let instance = if takeover { instance.takeover() } else { instance };
 
-        let result = instance.register().await;
+        let result = instance.register_now().await;
         if matches!(result, Err(Error::Unavailable(_) | Error::Unknown(_))) {
             self.unanswered.borrow_mut().insert(name.clone(), builder);
         }
@@ -138,12 +138,20 @@ impl Instances {
     }
 
     /// Waits until another client has deregistered or taken over one of the current instances, and
-    /// forgets it. Returns its name and the reason, or `None` if there are none. Cancel-safe.
+    /// forgets it. Returns its name and the reason, or `None` if there are none. Meanwhile it logs
+    /// why heartbeats fail. Cancel-safe.
     pub async fn next_loss(&self) -> Option<(Name, &'static str)> {
         let entries = self.entries.borrow().clone();
         let staying = entries.into_iter().filter(|(_, entry)| entry.state != State::Leaving);
         let losses = staying.map(async |(name, entry)| {
-            entry.registered.replaced().await;
+            loop {
+                tokio::select! {
+                    () = entry.registered.replaced() => break,
+                    error = entry.registered.next_failure() => {
+                        warn(&format!("cannot keep {name} registered, retrying: {}", Failure::from(error).message()));
+                    }
+                }
+            }
             (name, entry.registered.was_removed())
         });
         let (name, was_removed) = losses.collect::<FuturesUnordered<_>>().next().await?;
