@@ -77,7 +77,7 @@ def test_close_keeps_what_a_block_needs_until_it_ends(proxy: Proxy, other: Clien
         assert other.lock(f"{name}/inner").check_token(inner.token) and other.kv.get(name)
 
     eventually(lambda: not proxy.connections)
-    assert is_free(other, f"{name}/inner") and not other.kv.get(name)
+    assert is_free(other, name) and not other.kv.get(name)
 
 
 def test_renewals_continue_while_asyncio_run_waits_for_a_cleanup(other: Client, name: str) -> None:

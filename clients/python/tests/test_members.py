@@ -314,5 +314,6 @@ def test_a_waiter_keeps_its_place_when_it_leaves_a_silent_member(
 
         proxy.hold_responses = "/"
         held.release()
-        token = first.result(PATIENCE).token
-    assert second.result(PATIENCE).token > token
+        granted = first.result(PATIENCE)
+        granted.release()
+    assert second.result(PATIENCE).token > granted.token

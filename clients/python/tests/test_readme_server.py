@@ -48,7 +48,7 @@ def serving(endpoint: str, log: Path) -> Iterator[subprocess.Popen[bytes]]:
 def test_uvicorn_starts_during_an_outage(member: Member, tmp_path: Path, outage_ends: bool) -> None:
     log = tmp_path / "server.log"
     with serving(member.endpoint, log) as server, Client(member.endpoint) as db:
-        eventually(lambda: "not registered yet" in log.read_text() or server.poll() is not None)
+        eventually(lambda: "cannot register instance" in log.read_text() or server.poll() is not None)
         assert server.poll() is None, log.read_text()
         if outage_ends:
             member.start()

@@ -80,7 +80,8 @@ def test_drain_survives_registering_again(db, name, script, caplog):
         script.responses["/v1/registry/beat"] = [REMOVED, REMOVED]
         me.health("passing")
 
-        eventually(lambda: caplog.text.count("no room") == 2)
+        eventually(lambda: not script.responses["/v1/registry/set-instance"])
+        assert caplog.text.count("no room") == 1
         assert script.requests["/v1/registry/register"][-1]["health"] == "HEALTH_STARTING"
         beats = script.requests["/v1/registry/beat"]
         eventually(lambda: beats[-1]["heartbeats"][0]["health"] == "HEALTH_PASSING")
@@ -110,8 +111,7 @@ def test_the_drain_of_a_shutdown_is_retried_and_ignores_the_minimum(db, other, n
 
 def test_what_starts_during_an_outage_fails_or_keeps_trying(member, caplog):
     with Client(member.endpoint, timeout=1) as db:
-        instance = db.register("web", host="web1", port=1)
-        for start in (instance.register, lambda: db.resolve("web"), db.election("e").lead().stand):
+        for start in (lambda: db.resolve("web"), db.election("e").lead().stand):
             with pytest.raises(Unavailable):
                 start()
 

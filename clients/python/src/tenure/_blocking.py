@@ -125,7 +125,7 @@ class Client:
         """End everything that this client holds, runs or waits for, and close its connections.
 
         `with` blocks are asked to stop through `check` and `lost`, and this call waits up to 5 s for those
-        of other threads. Their grants are renewed until they end. Other grants are released at once.
+        of other threads. Their grants are renewed until they end. An unreleased handle is left to expire.
         A block that has seen the request raises `Lost` at its end. A later call reopens the client, unless
         it was shut down.
         """
@@ -340,7 +340,7 @@ class Registered:
         self._registered.on_replaced(threaded(callback))
 
     def register(self) -> Registered:
-        """Register the instance."""
+        """Register the instance. In an outage that outlasts the timeout, continue in the background."""
         run(self._registered.register(), aio.Registered._stop_tasks)
         return self
 

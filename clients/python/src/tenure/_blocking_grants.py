@@ -38,6 +38,9 @@ class _LostEvent(threading.Event):
     def is_set(self) -> bool:
         return self._acquisition.should_stop() or super().is_set()
 
+    def __bool__(self) -> bool:
+        return self.is_set()
+
     def wait(self, timeout: Duration | None = None) -> bool:
         seconds = None if timeout is None else to_seconds(timeout)
         was_set = self.is_set() or _threads.wait_in_steps(super().wait, seconds)

@@ -5,6 +5,9 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import warnings
+import weakref
+from typing import Callable
 
 from . import _threads
 from ._callbacks import log
@@ -23,3 +26,14 @@ def warn(text: str) -> None:
         # A full pipe must not block renewals.
         with contextlib.suppress(RuntimeError):
             _threads.start_native("tenure-warning", write)
+
+
+def warn_if_dropped(result: object, call: str) -> Callable[[], object]:
+    """Warn if the result of a call that does nothing by itself is dropped. Return what cancels that.
+
+    `__del__` would also run for a result that was used, and swallow the exception of a signal.
+    """
+    text = f"{call} has had no effect; use its result in `with` or `async with`"
+    finalizer = weakref.finalize(result, warnings.warn, text, RuntimeWarning, stacklevel=2)
+    finalizer.atexit = False
+    return finalizer.detach

@@ -33,25 +33,10 @@ async def process_later(order: str, tasks: BackgroundTasks) -> None:
 db = tenure.aio.Client()
 
 
-async def stay_registered() -> None:
-    instance = db.register(SERVICE, host=HOST, port=PORT)
-    while True:
-        try:
-            async with instance:
-                await asyncio.Future()  # until cancelled
-        except tenure.Untrusted:
-            raise  # wrong TLS settings end the server, as a wrong password does
-        except (tenure.Unavailable, tenure.OutcomeUnknown) as error:
-            print("not registered yet:", error, flush=True)
-            await asyncio.sleep(1)
-
-
 class Server(uvicorn.Server):
     async def main_loop(self) -> None:
-        async with asyncio.TaskGroup() as tasks:
-            registration = tasks.create_task(stay_registered())
+        async with db.register(SERVICE, host=HOST, port=PORT):
             await super().main_loop()  # until SIGTERM; then also `stop()` your elections
-            registration.cancel()
         await asyncio.sleep(2)  # callers learn that the instance has left
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import math
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Coroutine, Iterator
 from typing import Any, Callable, NamedTuple, TypeVar
@@ -19,7 +20,7 @@ from .options import ATTEMPT_TIMEOUT, Address, Options
 from .patience import Patience, awake
 from .pool import Pool
 from .requests import AUTH_DISABLED, encode
-from .responses import Fault, LoginNeeded, Message, Mismatch, cluster_id_of, decode, revision_of
+from .responses import Fault, LoginNeeded, Message, Mismatch, PageRefusal, cluster_id_of, decode, revision_of
 from .silence import SilenceDetector
 from .slots import Slots
 from .split import SplitDetector
@@ -107,9 +108,14 @@ class Cluster:
         """The endpoint in use."""
         return self._members.current.address
 
-    def spawn(self, work: Coroutine[Any, Any, _Result]) -> asyncio.Task[_Result]:
-        """Start a task that `close` cancels."""
-        task = self.loop.create_task(work)
+    def spawn(self, work: Coroutine[Any, Any, _Result], *, inherits: bool = False) -> asyncio.Task[_Result]:
+        """Start a task that `close` cancels.
+
+        It may outlive the caller's request, and so gets an empty context. One that calls a function of the
+        application `inherits` the context.
+        """
+        context = contextvars.copy_context() if inherits else contextvars.Context()
+        task = context.run(self.loop.create_task, work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
@@ -437,13 +443,27 @@ class Cluster:
         return message
 
     @contextlib.contextmanager
+    def _as_final(self, *, has_login: bool) -> Iterator[None]:
+        """Convert the failures whose finality depends on the client: requests to log in, and error pages."""
+        try:
+            try:
+                yield
+            except LoginNeeded as error:
+                if has_login:
+                    raise
+                raise error.refusal from None
+        except PageRefusal as page:
+            if self.pin.has_contact:
+                raise Fault(str(page), True) from None
+            raise Refused(str(page)) from None
+
+    @contextlib.contextmanager
     def _attempt(self, member: Pool, timeline: Timeline, token: str) -> Iterator[None]:
         """Convert the failures that a retry can cure into `Fault`, and prepare that retry."""
         try:
-            yield
-        except LoginNeeded as error:
-            if not self.options.user:
-                raise error.refusal from None
+            with self._as_final(has_login=bool(self.options.user)):
+                yield
+        except LoginNeeded:
             if timeline.token == token:
                 timeline.token = None
             raise
@@ -494,10 +514,9 @@ class Cluster:
         credentials = {"name": name, "password": password}
         call = _Call(timeline, "/v3/auth/authenticate", credentials, math.inf, ATTEMPT_TIMEOUT * 2, [])
         try:
-            response = (await self._exchange(member, call, "", math.inf)).response
+            with self._as_final(has_login=False):
+                response = (await self._exchange(member, call, "", math.inf)).response
             self.pin.has_logged_in = True
-        except LoginNeeded as error:
-            raise error.refusal from None
         except Broken as error:
             # The calls that wait for this login were not sent.
             raise Fault(str(error), False) from None

@@ -59,6 +59,10 @@ class LoginNeeded(Fault):
         self.refusal = refusal
 
 
+class PageRefusal(Refused):
+    """A proxy's error page. It means an outage if the client has reached its cluster before."""
+
+
 def cluster_id_of(response: Message) -> int:
     """Return the cluster ID in the header of a response, or 0."""
     return int(response.get("header", {}).get("cluster_id", 0))
@@ -109,8 +113,10 @@ def _proxy_error(status: int, headers: Message, body: bytes) -> Exception:
     words = re.sub(r"<[^>]*>", " ", body[:400].decode(errors="replace")).split()
     text = f"HTTP status {status}: {' '.join(words)[:200]}"
     if status == 413:
-        text += "; send less data, or raise the proxy's limit for request bodies"
-    return _follow(read_hint(headers) or infer_from_page(status), Refused(text))
+        return Refused(f"{text}; send less data, or raise the proxy's limit for request bodies")
+    if hint := read_hint(headers):
+        return _follow(hint, Refused(text))
+    return _follow(infer_from_page(status), PageRefusal(text))
 
 
 def _error_of(told: Message, headers: Message) -> Exception:

@@ -126,6 +126,11 @@ class Acquisition(abc.ABC):
         return self.is_running or ((is_enclosed or is_kept) and not self.stopped.reason)
 
     @property
+    def is_unreleased(self) -> bool:
+        """Whether the application has received the grant, and may still work under it."""
+        return self.acquirer is not None and not self.stopped.reason
+
+    @property
     def may_have_successor(self) -> bool:
         """Whether the grant was lost, and not only given up by the application."""
         return self._is_revoked or not self.session.remaining or _clock.now() >= self.limit

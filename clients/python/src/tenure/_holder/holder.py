@@ -21,6 +21,7 @@ from .._callbacks import log
 from .._connection.cluster import Cluster
 from .._connection.responses import Fault, Message
 from .._latch import Interrupted, Latch, ignore_error, schedule, unless, wait_any
+from .._warnings import warn
 from ..errors import Error, Lost, Refused, Unavailable
 from .deadline import Deadline
 from .session import CLOSED, Session
@@ -168,7 +169,7 @@ class HolderSession(Session):
         """Ask all blocks to stop, wait up to `grace` seconds for them, and end the session.
 
         If a block still runs then, such as one of the thread or task `caller`, the session is renewed
-        and ends with the last one.
+        and ends with the last one. If a handle is not released, the session is left to expire.
         """
         self.is_closing = True
         for acquisition in list(self.acquisitions):
@@ -179,14 +180,17 @@ class HolderSession(Session):
             log.warning("session %x stays open: code still runs under its grants", self.id)
             block = next((outer for outer in (in_use[0], *in_use[0].around) if outer.is_running), in_use[0])
             block.ended.on_set(lambda _: schedule(self.cluster.loop, self._resume_closing))
-            # Blocks may end meanwhile.
-            while idle := [one for one in self.acquisitions if not one.is_in_use]:
-                for acquisition in idle:
-                    acquisition.end()
-                await idle[0].ended.wait()
-            return
+            return await self._end_idle()
 
         self.loss.set(CLOSED)
+        if not self.is_overdue and (handles := [one for one in self.acquisitions if one.is_unreleased]):
+            subjects = ", ".join(sorted(handle.subject for handle in handles))
+            warn(f"the client was closed before the release of {subjects}, which is left to expire")
+            try:
+                return await self._end_idle()
+            finally:
+                self.closed.set(CLOSED)
+
         for acquisition in list(self.acquisitions):
             acquisition.discard()
         try:
@@ -194,6 +198,13 @@ class HolderSession(Session):
                 await self.cluster.call("/v1/sessions/close", {"session": self.id})
         finally:
             self.closed.set(CLOSED)
+
+    async def _end_idle(self) -> None:
+        # Blocks may end meanwhile.
+        while idle := [one for one in self.acquisitions if not (one.is_in_use or one.is_unreleased)]:
+            for acquisition in idle:
+                acquisition.end()
+            await idle[0].ended.wait()
 
     async def wait_for_blocks(self, caller: object, grace: float) -> None:
         """Give all blocks but those of `caller` `grace` seconds to end, counted from their cancellation."""

@@ -6,6 +6,7 @@ A lease tells by this machine's clock when it must be treated as lost, whatever 
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import os
 import random
 import secrets
@@ -38,7 +39,7 @@ class Session:
         self._refusal = ""
         self._process = os.getpid()
         self._tasks = [cluster.spawn(self._renew())]
-        self._timer = cluster.loop.call_soon(self._watch_deadline)
+        self._timer = cluster.loop.call_soon(self._watch_deadline, context=contextvars.Context())
         self.loss.on_set(lambda _: schedule(cluster.loop, self._on_lost))
 
         self.timeline = cluster.pin.timeline

@@ -23,7 +23,7 @@ from .._holder.acquisition import Acquisition, acquire
 from .._holder.holder import HolderSession, with_identity
 from .._holder.scope import Scope, Scopes
 from .._latch import Latch, wait_any
-from .._warnings import warn
+from .._warnings import warn, warn_if_dropped
 from ..errors import (
     Busy,
     Closed,
@@ -176,6 +176,7 @@ class Retry:
     """Decides whether a `run` loop continues."""
 
     def __init__(self, candidacy: Candidacy) -> None:
+        candidacy._mark_used()
         election = candidacy._election
         self._name = election.name
         shutdown = election._scopes.shutdown
@@ -338,6 +339,7 @@ class Candidacy(Holding[Term]):
         self._wait = None if wait is None else _clock.to_seconds(wait)
         #: The only scope to stand in, if any.
         self._scope: Scope | None = None
+        self._mark_used = warn_if_dropped(self, f"`lead` in election {election.name}")
 
     async def stand(self) -> Term:
         """Wait until elected. If the task is cancelled, the candidate withdraws."""
@@ -345,6 +347,7 @@ class Candidacy(Holding[Term]):
         return await self._acquire(enclosing(task), task)
 
     async def _request_grant(self, around: list[Acquisition], caller: object) -> Term:
+        self._mark_used()
         election = self._election
         scopes = election._scopes
         for outer in around:
@@ -417,7 +420,7 @@ class _Campaign(Acquisition):
             await self._entered.wait()
             await live_rank.report(self, self._identity, first, taken)
 
-        reporting = self.cluster.spawn(report())
+        reporting = self.cluster.spawn(report(), inherits=True)
         try:
             return await self._stand(give_up)
         finally:

@@ -18,6 +18,18 @@ from .kv import Kv
 _Value = TypeVar("_Value")
 
 
+class _Loss:
+    def __init__(self, acquisition: Acquisition) -> None:
+        self._acquisition = acquisition
+
+    def __bool__(self) -> bool:
+        return self._acquisition.should_stop()
+
+    async def __call__(self) -> str:
+        """Wait for the loss, and return its reason."""
+        return await self._acquisition.notice.wait()
+
+
 class Held:
     """A grant of a lock, or a term of an election. It is valid for as long as `check` succeeds."""
 
@@ -43,9 +55,10 @@ class Held:
         """Raise `Lost` after a loss or a request to stop. Sends nothing, so call it before each such step."""
         self._acquisition.check_notice()
 
-    async def lost(self) -> str:
-        """Wait until the grant has ended or the client is being closed, and return the reason."""
-        return await self.loss.wait()
+    @property
+    def lost(self) -> _Loss:
+        """True once the grant has ended or the client is being closed. `await held.lost()` waits for that."""
+        return _Loss(self._acquisition)
 
     async def to_thread(self, function: Callable[..., _Value], /, *args: Any, **kwargs: Any) -> _Value:
         """Call a blocking function like `asyncio.to_thread`, and keep the grant until it has returned.

@@ -19,7 +19,8 @@ from .._connection.backoff import Backoff
 from .._connection.responses import Fault, Message
 from .._holder.scope import Scopes, best_effort
 from .._latch import Latch, schedule, wait_any
-from ..errors import Closed, Error, Refused
+from .._warnings import warn, warn_if_dropped
+from ..errors import Closed, ClusterChanged, Error, OutcomeUnknown, Refused, Unavailable, Untrusted
 from .advertise import default_host, is_local
 from .check import Check
 
@@ -53,9 +54,15 @@ class Registered:
         self._check: Check | None = None
         self._checking: asyncio.Task[None] | None = None
         self._replaced: list[Callable[[], object]] = []
+        #: An outage has prevented the first registration so far.
+        self._is_pending = False
+        #: The reason that was last logged since the instance was registered.
+        self._reported = ""
+        self._mark_used = warn_if_dropped(self, f"`register` of service {registration['service']}")
 
     async def register(self) -> Registered:
-        """Register the instance."""
+        """Register the instance. In an outage that outlasts the timeout, continue in the background."""
+        self._mark_used()
         self._scopes.shutdown.check()
         scope = self._scopes.open()
         endpoints = self._registration["endpoints"]
@@ -74,11 +81,38 @@ class Registered:
             self._registration.update(id=identity, incarnation=incarnation)
 
         try:
-            told = await self._register(self._takeover)
+            await self._register_first()
         except asyncio.CancelledError:
             scope.cluster.spawn(best_effort(self._remove()))
             raise
+        except (ClusterChanged, Untrusted):
+            raise
+        except (Unavailable, OutcomeUnknown) as error:
+            self._report(error)
+            self._is_pending = True
+            self._changed.set("due")
+        except Refused:
+            # Deregistering could remove another process's instance.
+            self._process = 0
+            raise
 
+        if scope.closed.reason or self._scopes.shutdown.begun.reason:
+            await best_effort(self.deregister())
+            raise Closed
+
+        self._stop_tasks()
+        scope.cleanups[self.deregister] = self._scopes
+        self._beating = scope.cluster.spawn(self._beat())
+        self._begin_checks()
+
+        unsubscribe = self._scopes.shutdown.begun.on_set(
+            lambda _: schedule(scope.cluster.loop, self._drain_for_shutdown)
+        )
+        self._beating.add_done_callback(lambda _: unsubscribe())
+        return self
+
+    async def _register_first(self) -> None:
+        told = await self._register(self._takeover)
         outcome = told.get("outcome")
         if outcome != "REGISTERED":
             text = {
@@ -89,24 +123,18 @@ class Registered:
                 "was registered or deregistered later than this process started; check the system clock",
             )
             name = f"{self._registration['id']} of {self._registration['service']}"
-            # Deregistering would remove the other process's instance.
-            self._process = 0
             raise Refused(f"{name} {text}", reason=str(outcome))
-        if scope.closed.reason or self._scopes.shutdown.begun.reason:
-            await best_effort(self.deregister())
-            raise Closed
 
-        self._stop_tasks()
-        scope.cleanups[self.deregister] = self._scopes
+        self._is_pending = False
         self._ttl = float(told.get("ttl_s", 0)) or _TTL_DEFAULT
-        self._beating = scope.cluster.spawn(self._beat())
-        self._begin_checks()
 
-        unsubscribe = self._scopes.shutdown.begun.on_set(
-            lambda _: schedule(scope.cluster.loop, self._drain_for_shutdown)
-        )
-        self._beating.add_done_callback(lambda _: unsubscribe())
-        return self
+    def _report(self, error: Exception) -> None:
+        """Warn of a new reason why the instance is not registered. All outages count as one reason."""
+        reason = str(error) if isinstance(error, Refused) else "outage"
+        if reason != self._reported:
+            self._reported = reason
+            name = f"{self._registration['id']} of {self._registration['service']}"
+            warn(f"cannot register instance {name}, retrying: {error}")
 
     def check(
         self,
@@ -137,7 +165,7 @@ class Registered:
     def _begin_checks(self) -> None:
         self._end_checks()
         if self._check is not None:
-            self._checking = self._scopes.open().cluster.spawn(self._check.run(self.health))
+            self._checking = self._scopes.open().cluster.spawn(self._check.run(self.health), inherits=True)
 
     def _end_checks(self) -> None:
         if self._checking is not None:
@@ -207,8 +235,16 @@ class Registered:
 
     async def deregister(self) -> None:
         """Remove the instance at once."""
-        if self._process == os.getpid():
-            await self._remove()
+        if self._process != os.getpid():
+            return
+
+        # The call would also remove the instance of an earlier process that still has the ID.
+        may_be_anothers = self._is_pending and bool(self._id) and not self._takeover
+        removal = self._remove()
+        if may_be_anothers:
+            removal.close()
+        else:
+            await removal
 
     def _remove(self) -> Coroutine[Any, Any, Message]:
         """Stop the heartbeats now, and return the call that removes this incarnation."""
@@ -293,6 +329,10 @@ class Registered:
             }
             timeout = min(max(self._ttl / 6, round_trip * 2), self._ttl / 2)
             try:
+                if self._is_pending:
+                    if self._scopes.shutdown.begun.reason:
+                        return
+                    await self._register_first()
                 told = await self._scopes.current().cluster.once(
                     "/v1/registry/beat", {"heartbeats": [heartbeat]}, timeout
                 )
@@ -305,8 +345,10 @@ class Registered:
             except (Fault, Error) as error:
                 # The link may be slow rather than dead.
                 round_trip = _clock.now() - now
-                report = log.info if isinstance(error, Fault) else log.warning
-                report("cannot keep instance %s registered: %s", heartbeat["id"], error)
+                if isinstance(error, Fault) and _clock.now() < sent + self._ttl:
+                    log.info("cannot send a heartbeat of instance %s: %s", heartbeat["id"], error)
+                else:
+                    self._report(error)
                 self._changed.set("due")
                 await asyncio.sleep(min(backoff.pause(), self._ttl / 6))
                 continue
@@ -318,6 +360,7 @@ class Registered:
                 return
             self._ttl = float(result.get("ttl_s", 0)) or self._ttl
             backoff, sent = Backoff(), now
+            self._reported = ""
 
 
 def registration(
