@@ -217,6 +217,9 @@ func (c *Client) attempt(ctx context.Context, call call, kind traffic, bound tim
 	defer c.pool.watchdog.release(entry)
 
 	err = c.authenticated(ctx, pinned, route.loginTurn(kind), link{connection: connection, clusterID: pinned.demand()}, run)
+	if isErrorPage(err) && pinned.demand() != "" {
+		err = &fault{err.Error(), true}
+	}
 	if other, isMismatch := err.(*mismatch); isMismatch {
 		return c.resolveMismatch(ctx, pinned, route, other)
 	}

@@ -63,6 +63,8 @@ type Client struct {
 	opening *opening
 	// owned has the function that ends each lease and registration.
 	owned map[context.Context]func(context.Context) error
+	// views has the watch of each service that has a resolver.
+	views map[string]*view
 }
 
 type settings struct {
@@ -175,6 +177,7 @@ func Open(endpoints string, options ...Option) (*Client, error) {
 	context.AfterFunc(c.serving, pool.watchdog.wake)
 	c.pin.set(0, 0)
 	c.running.grants = map[mark]*Held{}
+	c.views = map[string]*view{}
 	return c, nil
 }
 

@@ -7,8 +7,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"maps"
 	"slices"
+	"strings"
 	"sync"
 )
 
@@ -47,8 +49,8 @@ func (c *Client) Shutdown(ctx context.Context) error {
 // locks, candidacies, leases, registrations, watches and calls. Later calls fail with ErrClosed.
 //
 // Unlike Shutdown, it deregisters instances at once, and does not wait for the release of locks from
-// Acquire. A job that returns nil has succeeded, unless it has seen the request to stop. After Shutdown,
-// Close only ends the grace period.
+// Acquire. Those are asked to stop, and are left to expire. A job that returns nil has succeeded, unless it has
+// seen the request to stop. After Shutdown, Close only ends the grace period.
 func (c *Client) Close() error {
 	c.endLife(ErrClosed)
 	return c.awaitClosed(c.startClosing(false))
@@ -112,6 +114,7 @@ func (c *Client) finishClosing(session *Session, owned []func(context.Context) e
 	var err error
 	switch {
 	case session == nil:
+	case session.leaveHandlesToExpire():
 	case session.Check() == nil:
 		session.endLife(errClosing)
 		err = session.Close(ctx)
@@ -124,6 +127,34 @@ func (c *Client) finishClosing(session *Session, owned []func(context.Context) e
 
 	group.Wait()
 	return errors.Join(append(failures, err)...)
+}
+
+// leaveHandlesToExpire reports whether the session has unreleased locks from Acquire, under which code may
+// still run. If so, it stops the renewals, and ends only the other acquisitions.
+func (s *Session) leaveHandlesToExpire() bool {
+	var names []string
+	var others []int64
+	s.lock.Lock()
+	for id, a := range s.tracked {
+		if a.stopWatching != nil && !a.isEnding {
+			names = append(names, a.name())
+		} else {
+			others = append(others, id)
+		}
+	}
+	s.lock.Unlock()
+	if len(names) == 0 || s.missedDeadline() {
+		return false
+	}
+
+	s.client.log(slog.LevelWarn, "closed before a release; the lock is left to expire", "name", strings.Join(names, ", "))
+	s.endLife(errClosing)
+	for batch := range slices.Chunk(others, endBatchMax) {
+		if s.endTracked(batch...) != nil {
+			break
+		}
+	}
+	return true
 }
 
 // own makes the start of closing call end, unless the resource's context has ended before.

@@ -40,16 +40,17 @@ func (b builder) Build(target resolver.Target, connection resolver.ClientConn, o
 	go func() {
 		changed := make(chan struct{}, 1)
 		notify := func() { offer(changed, struct{}{}) }
-		found, err := b.client.resolve(ctx, service, notify)
-		for err != nil {
+		found := b.client.watchService(service, notify)
+		defer func() { found.stop() }()
+		for err := found.await(ctx); err != nil; err = found.await(ctx) {
+			found.stop()
 			// gRPC builds no other resolver after an error, and a permission may be granted later.
 			connection.ReportError(err)
 			if !sleep(ctx, b.client.idleInterval) {
 				return
 			}
-			found, err = b.client.resolve(ctx, service, notify)
+			found = b.client.watchService(service, notify)
 		}
-		defer found.Close()
 		known := endpointCache{}
 		for {
 			select {

@@ -109,3 +109,10 @@ func unsendable(told *status.Status) error {
 
 // needsLogin reports whether a call has failed for lack of valid credentials.
 func needsLogin(err error) bool { return err != nil && hintOf(err).retry == retryLogin }
+
+// isErrorPage reports whether a proxy has refused a call with an HTTP status. That means an outage if the
+// client has reached its cluster before.
+func isErrorPage(err error) bool {
+	refused, ok := err.(*RefusedError)
+	return ok && strings.Contains(refused.Text, "HTTP status code received from server")
+}

@@ -92,7 +92,7 @@ func TestCloseEndsEverything(t *testing.T) {
 	must(t, err)
 	_, err = db.Resolve(ctx, name)
 	must(t, err)
-	held := acquire(t, db.Lock(name))
+	held := acquire(t, other.Lock(name))
 	terms := make(chan *tenure.Term, 1)
 	leading := background(func() error { return db.Election(name).Run(ctx, tenure.Candidate{}, untilCancelled(terms)) })
 	waiting := background(func() error { return db.Lock(name).Do(ctx, nothing) })
@@ -106,14 +106,14 @@ func TestCloseEndsEverything(t *testing.T) {
 	for _, result := range []<-chan error{leading, waiting, watching, observing} {
 		is(t, next(t, result), tenure.ErrClosed)
 	}
-	is(t, held.Check(), tenure.ErrClosed)
 	is(t, db.Lock(name).Do(ctx, nothing), tenure.ErrClosed)
-	must(t, errors.Join(held.Release(), lease.Close(ctx), db.Close()))
+	must(t, errors.Join(held.Release(), other.Close(), lease.Close(ctx), db.Close()))
 	eventually(t, "no goroutine of the library is left", func() bool {
 		stacks := make([]byte, 4<<20)
 		return !bytes.Contains(stacks[:runtime.Stack(stacks, true)], []byte("clients/go."))
 	})
 
+	other = connect(t, endpoints)
 	acquire(t, other.Lock(name, tenure.Wait(0)))
 	pair, err := other.KV().Get(ctx, name)
 	must(t, err)

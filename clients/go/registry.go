@@ -1,6 +1,7 @@
 package tenure
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -8,6 +9,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -74,12 +76,17 @@ type Registered struct {
 	changing chan struct{}
 	// cluster is where the instance was last registered. Only the heartbeats' goroutine uses it.
 	cluster *cluster
+	// reported is the reason that was last logged since then.
+	reported string
+	// mayBeAnothers: the instance is not registered yet, and another process may have its ID.
+	mayBeAnothers atomic.Bool
 }
 
-// Register registers an instance of a service, and keeps it registered. If it fails, as in an outage that
-// outlasts the client's timeout, nothing continues in the background.
+// Register registers an instance of a service, and keeps it registered. In an outage that outlasts the
+// client's timeout, it logs a warning and continues in the background. If it fails, nothing continues.
 func (c *Client) Register(ctx context.Context, instance Instance) (*Registered, error) {
 	host, _ := os.Hostname()
+	mayBeAnothers := instance.ID != "" && !instance.Takeover
 	if instance.ID == "" {
 		instance.ID = fmt.Sprintf("%s-%08x", host, randomID())
 	}
@@ -112,14 +119,12 @@ func (c *Client) Register(ctx context.Context, instance Instance) (*Registered, 
 	}
 	registering, cancel := either(ctx, c.admitting)
 	defer cancel()
-	told, err := r.register(registering, instance.Takeover)
-	if err == nil && told.GetOutcome() != wire.RegisterResponse_REGISTERED {
-		text := "was registered or deregistered later than this process started; check the system clock"
-		if told.GetOutcome() == wire.RegisterResponse_ALREADY_REGISTERED {
-			text = "is registered by another running process; give each replica its own ID, or take over after a restart"
-		}
-		name := told.GetOutcome().String()
-		err = &RefusedError{Reason: name, Text: fmt.Sprintf("%s of %s %s", instance.ID, instance.Service, text)}
+	ttl, err := r.registerFirst(registering, instance.Takeover)
+	isPending := isOutage(err) && !errors.Is(err, ErrTLS) && !errors.Is(err, ErrClusterChanged)
+	if isPending {
+		r.report(err)
+		r.mayBeAnothers.Store(mayBeAnothers)
+		err = nil
 	}
 	if err == nil {
 		err = c.own(beating, r.leave)
@@ -132,11 +137,64 @@ func (c *Client) Register(ctx context.Context, instance Instance) (*Registered, 
 		stop()
 		return nil, err
 	}
-	go r.beat(beating, time.Duration(told.GetTtlS())*time.Second)
+	go func() {
+		if isPending {
+			if ttl = r.registerLater(beating, instance.Takeover); ttl == 0 {
+				return
+			}
+		}
+		r.beat(beating, ttl)
+	}()
 	if instance.Check != nil {
 		go r.check(beating, instance.Check, instance.CheckEvery)
 	}
 	return r, nil
+}
+
+// registerFirst returns the instance's TTL.
+func (r *Registered) registerFirst(ctx context.Context, takeover bool) (time.Duration, error) {
+	told, err := r.register(ctx, takeover)
+	if err == nil && told.GetOutcome() != wire.RegisterResponse_REGISTERED {
+		text := "was registered or deregistered later than this process started; check the system clock"
+		if told.GetOutcome() == wire.RegisterResponse_ALREADY_REGISTERED {
+			text = "is registered by another running process; give each replica its own ID, or take over after a restart"
+		}
+		text = fmt.Sprintf("%s of %s %s", r.registration.GetId(), r.registration.GetService(), text)
+		err = &RefusedError{Reason: told.GetOutcome().String(), Text: text}
+	}
+	return cmp.Or(time.Duration(told.GetTtlS())*time.Second, ttlDefault), err
+}
+
+// registerLater repeats registerFirst until it succeeds. It returns 0 if the instance has left before.
+func (r *Registered) registerLater(ctx context.Context, takeover bool) time.Duration {
+	ctx, cancel := either(ctx, r.client.admitting)
+	defer cancel()
+
+	var pauses backoff
+	for sleep(ctx, pauses.pause()) {
+		ttl, err := r.registerFirst(ctx, takeover)
+		if err == nil {
+			r.mayBeAnothers.Store(false)
+			return ttl
+		}
+		if ctx.Err() == nil {
+			r.report(err)
+		}
+	}
+	return 0
+}
+
+// report logs a new reason why the instance is not registered. All outages count as one reason.
+func (r *Registered) report(err error) {
+	reason := "outage"
+	if refused, ok := errors.AsType[*RefusedError](err); ok {
+		reason = refused.Text
+	}
+	if reason != r.reported {
+		r.reported = reason
+		r.client.log(slog.LevelWarn, "cannot keep the instance registered",
+			"service", r.registration.GetService(), "id", r.registration.GetId(), "error", err)
+	}
 }
 
 // SetHealth sets the instance's health and a note about it. It is sent at once.
@@ -256,6 +314,10 @@ func (r *Registered) Replaced() <-chan struct{} { return r.replaced }
 // Deregister removes the instance at once.
 func (r *Registered) Deregister(ctx context.Context) error {
 	r.stop()
+	if r.mayBeAnothers.Load() {
+		// The call would also remove the instance of an earlier process.
+		return nil
+	}
 	in := &wire.DeregisterRequest{
 		Service: r.registration.GetService(), Id: r.registration.GetId(),
 		Incarnation: r.registration.GetIncarnation(),
@@ -305,10 +367,8 @@ func (r *Registered) register(ctx context.Context, takeover bool) (*wire.Registe
 
 func (r *Registered) beat(ctx context.Context, ttl time.Duration) {
 	var pauses backoff
-	if ttl == 0 {
-		ttl = ttlDefault
-	}
 	next, least := now(), ttl/6
+	alive := next
 	for {
 		next = next.after(time.Duration(float64(ttl/3) * (0.9 + 0.2*rand.Float64())))
 		select {
@@ -328,10 +388,11 @@ func (r *Registered) beat(ctx context.Context, ttl time.Duration) {
 			return
 		}
 		if err != nil {
-			if _, isFault := errors.AsType[*fault](err); !isFault {
-				r.client.log(slog.LevelWarn, "cannot keep the instance registered",
-					"service", r.registration.GetService(), "id", r.registration.GetId(), "error", err)
-			} else if next.elapsed() >= bound {
+			_, isFault := errors.AsType[*fault](err)
+			if !isFault || alive.elapsed() > ttl {
+				r.report(err)
+			}
+			if isFault && next.elapsed() >= bound {
 				// The link may be slow rather than dead.
 				least = 2 * bound
 			}
@@ -340,6 +401,7 @@ func (r *Registered) beat(ctx context.Context, ttl time.Duration) {
 			continue
 		}
 		pauses.reset()
+		alive, r.reported = next, ""
 		if result.GetOutcome() == wire.HeartbeatResult_SUPERSEDED {
 			r.client.log(slog.LevelWarn, "instance replaced", "service", r.registration.GetService(), "id", r.registration.GetId())
 			r.stop()

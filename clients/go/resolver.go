@@ -1,6 +1,7 @@
 package tenure
 
 import (
+	"cmp"
 	"context"
 	"iter"
 	"log/slog"
@@ -18,7 +19,19 @@ import (
 // Resolver has the routable instances of a service, and keeps them up to date. While no member
 // answers, the instances that were known last remain.
 type Resolver struct {
+	*view
+	close func()
+}
+
+// view is what one watch of a service has delivered.
+type view struct {
 	stop context.CancelFunc
+	// known is closed after the first snapshot, or after the failure that has prevented it.
+	known   chan struct{}
+	failure error
+	// users counts the resolvers that are not closed. The client's lock guards it.
+	users int
+
 	lock sync.Mutex
 	// sorted has the known instances in the order of their IDs. A change replaces the slice.
 	sorted  []*Instance
@@ -26,26 +39,47 @@ type Resolver struct {
 	changed func()
 }
 
-// Resolve finds the instances of a service. It returns once the current ones are known.
+// Resolve finds the instances of a service. It returns once they are known. All resolvers of a service
+// share one watch, so it may be called for each request.
 func (c *Client) Resolve(ctx context.Context, service string) (*Resolver, error) {
-	return c.resolve(ctx, service, func() {})
+	c.lock.Lock()
+	v := c.views[service]
+	if v == nil {
+		v = c.watchService(service, func() {})
+		c.views[service] = v
+	}
+	v.users++
+	c.lock.Unlock()
+
+	release := sync.OnceFunc(func() {
+		c.lock.Lock()
+		defer c.lock.Unlock()
+		if v.users--; v.users == 0 {
+			delete(c.views, service)
+			v.stop()
+		}
+	})
+	if err := cmp.Or(context.Cause(c.life), v.await(ctx)); err != nil {
+		release()
+		return nil, err
+	}
+	return &Resolver{v, release}, nil
 }
 
-func (c *Client) resolve(ctx context.Context, service string, changed func()) (*Resolver, error) {
+func (c *Client) watchService(service string, changed func()) *view {
 	following, stop := context.WithCancel(c.life)
-	r := &Resolver{stop: stop, heard: now(), changed: changed}
-	first := make(chan error, 1)
-	go r.follow(following, c, service, first)
+	v := &view{stop: stop, known: make(chan struct{}), heard: now(), changed: changed}
+	go v.follow(following, c, service)
+	return v
+}
+
+// await waits for the first snapshot.
+func (v *view) await(ctx context.Context) error {
 	select {
-	case err := <-first:
-		if err != nil {
-			stop()
-			return nil, err
-		}
-		return r, nil
+	case <-v.known:
+		return v.failure
 	case <-ctx.Done():
-		stop()
-		return nil, context.Cause(ctx)
+		return context.Cause(ctx)
 	}
 }
 
@@ -60,10 +94,10 @@ func (r *Resolver) All() []Instance {
 }
 
 // instances returns the current list, which must not be changed.
-func (r *Resolver) instances() []*Instance {
-	r.lock.Lock()
-	defer r.lock.Unlock()
-	return r.sorted
+func (v *view) instances() []*Instance {
+	v.lock.Lock()
+	defer v.lock.Unlock()
+	return v.sorted
 }
 
 // Age returns how long ago the registry was last heard. It sends a sign of life every ten seconds.
@@ -102,12 +136,20 @@ func trafficShares(routable []*Instance) iter.Seq2[*Instance, uint64] {
 	}
 }
 
-// Close stops following the registry.
-func (r *Resolver) Close() { r.stop() }
+// Close gives the resolver up. The watch ends with the service's last resolver, or with the client.
+func (r *Resolver) Close() { r.close() }
 
 // follow starts every stream with a snapshot. A revision to resume from could belong to a history
 // that the cluster has lost.
-func (r *Resolver) follow(ctx context.Context, c *Client, service string, first chan<- error) {
+func (v *view) follow(ctx context.Context, c *Client, service string) {
+	var first sync.Once
+	settle := func(failure error) {
+		first.Do(func() {
+			v.failure = failure
+			close(v.known)
+		})
+	}
+
 	var snapshot []*Instance
 	request := func() (proto.Message, error) {
 		snapshot = nil
@@ -126,17 +168,17 @@ func (r *Resolver) follow(ctx context.Context, c *Client, service string, first 
 			snapshot = upsert(snapshot, event.SnapshotPart.GetInstances())
 			return nil
 		case *wire.WatchInstancesResponse_SnapshotEnd_:
-			r.update(snapshot)
+			v.update(snapshot)
 			snapshot = nil
 		case *wire.WatchInstancesResponse_Delta_:
-			r.update(applyDelta(r.instances(), event.Delta))
+			v.update(applyDelta(v.instances(), event.Delta))
 		case *wire.WatchInstancesResponse_Bookmark_:
-			r.update(r.instances())
+			v.update(v.instances())
 		default:
 			return nil
 		}
-		r.changed()
-		offer(first, nil)
+		v.changed()
+		settle(nil)
 		return nil
 	}
 
@@ -147,8 +189,8 @@ func (r *Resolver) follow(ctx context.Context, c *Client, service string, first 
 	for {
 		events.cluster = c.pin.get()
 		err := events.follow(ctx, c)
-		offer(first, err)
-		if !sleep(ctx, c.idleInterval) {
+		settle(err)
+		if v.failure != nil || !sleep(ctx, c.idleInterval) {
 			return
 		}
 		c.log(slog.LevelWarn, "cannot watch the service; its instances may be outdated", "service", service, "error", err)
@@ -156,10 +198,10 @@ func (r *Resolver) follow(ctx context.Context, c *Client, service string, first 
 }
 
 // update replaces the known instances, and records that the registry was heard.
-func (r *Resolver) update(sorted []*Instance) {
-	r.lock.Lock()
-	defer r.lock.Unlock()
-	r.sorted, r.heard = sorted, now()
+func (v *view) update(sorted []*Instance) {
+	v.lock.Lock()
+	defer v.lock.Unlock()
+	v.sorted, v.heard = sorted, now()
 }
 
 // applyDelta returns a changed copy of a sorted list.
