@@ -1,3 +1,4 @@
+import { inBackground } from "./background.js";
 import { keepAlive } from "./clock.js";
 import { Cluster } from "./connection/cluster.js";
 import { Settings, type TenureOptions } from "./connection/settings.js";
@@ -39,8 +40,8 @@ export class Tenure implements AsyncDisposable {
   }
 
   /**
-   * Registers an instance of a service, and registers it again if the cluster loses it. Rejects if no
-   * member serves the call within `timeoutMs`.
+   * Registers an instance of a service, and registers it again if the cluster loses it. In an outage that
+   * outlasts `timeoutMs`, it warns and continues in the background.
    */
   async register(service: string, options: RegisterOptions): Promise<Registration> {
     const registration = new Registration(this.#cluster, service, options);
@@ -59,7 +60,7 @@ export class Tenure implements AsyncDisposable {
     const stops = stopsIn(options);
     let resolver = this.#resolvers.get(validate.text("service", service));
     if (!resolver) {
-      resolver = new Resolver(this.#cluster, service);
+      resolver = inBackground(() => new Resolver(this.#cluster, service));
       this.#resolvers.set(service, resolver);
       resolver.closed.onSet(() => this.#resolvers.delete(service));
     }

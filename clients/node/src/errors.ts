@@ -13,6 +13,11 @@ export class LostError extends TenureError {
   override name = "LostError";
 }
 
+/** Code under a lock has requested that lock again, and would have waited for itself. */
+export class DeadlockError extends TenureError {
+  override name = "DeadlockError";
+}
+
 /** The client was closed. */
 export class ClosedError extends TenureError {
   override name = "ClosedError";

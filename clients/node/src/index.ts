@@ -7,6 +7,7 @@ export {
   BusyError,
   ClosedError,
   ClusterChangedError,
+  DeadlockError,
   LostError,
   OutcomeUnknownError,
   RefusedError,

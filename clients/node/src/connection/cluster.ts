@@ -339,7 +339,11 @@ export class Cluster {
     const decoded = decode(reply);
     this.#pin.observe(decoded);
 
-    if (decoded.result instanceof Error) throw decoded.result;
+    if (decoded.result instanceof Error) {
+      const mayLogIn = decoded.result instanceof Fault && this.settings.credentials;
+      const isOutage = decoded.isPage && timeline.clusterId && !mayLogIn;
+      throw isOutage ? new Fault(decoded.result.message, true) : decoded.result;
+    }
     if (timeline.ended.isSet) throw new Fault("the cluster ID has changed", true);
     return decoded.result;
   }

@@ -58,6 +58,8 @@ export interface Decoded {
   clusterId: bigint;
   revision: bigint;
   result: Message | Error;
+  /** The error is a proxy's page, which means an outage if the client has reached its cluster before. */
+  isPage?: boolean;
 }
 
 export function decode(reply: Reply): Decoded {
@@ -104,10 +106,9 @@ function decodePage({ status, headers, body }: Reply): Decoded {
     .slice(0, 400)
     .replace(/(<[^>]*>|\s)+/g, " ")
     .trim();
-  return failure(
-    readHint(headers) ?? inferFromPage(status),
-    new RefusedError(`HTTP status ${status}: ${words}`),
-  );
+  const hint = readHint(headers);
+  const refusal = new RefusedError(`HTTP status ${status}: ${words}`);
+  return { ...failure(hint ?? inferFromPage(status), refusal), isPage: !hint && status !== 413 };
 }
 
 function failure([retry, mayBeDone]: Hint, refusal: RefusedError): Decoded {

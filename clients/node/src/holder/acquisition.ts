@@ -24,6 +24,14 @@ export interface HoldLimit {
   delaySeconds: number | undefined;
 }
 
+export interface LockClaim {
+  kind: "lock";
+  name: string;
+  spec: { mode: string; permits?: number; capacity?: number | undefined };
+  fields: object;
+  limit?: HoldLimit;
+}
+
 export interface TermClaim {
   kind: "term";
   name: string;
@@ -35,7 +43,7 @@ export interface TermClaim {
 }
 
 /** The parts of an acquisition that differ between locks and terms. */
-export type Claim = { kind: "lock"; name: string; fields: object; limit?: HoldLimit } | TermClaim;
+export type Claim = LockClaim | TermClaim;
 
 export class Acquisition {
   /** Equal for requests that would get in each other's way. */

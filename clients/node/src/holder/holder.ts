@@ -2,9 +2,9 @@
 
 import { after, backoff, now } from "../clock.js";
 import type { Cluster } from "../connection/cluster.js";
-import { isOutage, isRefusal, LostError, UnavailableError } from "../errors.js";
+import { DeadlockError, isOutage, isRefusal, LostError, UnavailableError } from "../errors.js";
 import { join, Latch, type Stops, throwIfStopped, waitAny } from "../latch.js";
-import { Acquisition, type Claim } from "./acquisition.js";
+import { Acquisition, type Claim, type LockClaim } from "./acquisition.js";
 import { Grace } from "./grace.js";
 import { enforce } from "./limit.js";
 import { currentGrants } from "./scope.js";
@@ -39,6 +39,10 @@ export class Holder {
     enter: (granted: Acquisition) => T | Promise<T>,
   ): Promise<T> {
     const giveUp = now() + (waitMs ?? Infinity);
+    if (claim.kind === "lock" && giveUp === Infinity && this.#waitsForItself(claim)) {
+      throw new DeadlockError(`${claim.name} is held by an enclosing callback, and is not reentrant`);
+    }
+
     const cutoff = new Latch();
     const stops = [...callerStops, this.grace.over, cutoff];
     const outer = claim.kind === "lock" ? currentGrants() : [];
@@ -103,6 +107,22 @@ export class Holder {
 
   async closeSessions(): Promise<void> {
     await Promise.all(this.#sessions.map((session) => session.close()));
+  }
+
+  /** Returns whether the lock can be granted only after a callback around the request has returned. */
+  #waitsForItself({ name, spec }: LockClaim): boolean {
+    const own = currentGrants("callback").flatMap(({ claim, session, loss }) =>
+      claim.kind === "lock" && claim.name === name && session.cluster === this.cluster && !loss.isSet
+        ? [claim.spec]
+        : [],
+    );
+    const permits = own.reduce((sum, held) => sum + (held.permits ?? 0), spec.permits ?? 0);
+    return own.some(
+      ({ mode, capacity }) =>
+        mode !== spec.mode ||
+        mode === "LOCK_MODE_EXCLUSIVE" ||
+        permits > (capacity ?? spec.capacity ?? Infinity),
+    );
   }
 
   /** Ends the wait of a request in a closing client, as soon as it holds no lock around that request. */

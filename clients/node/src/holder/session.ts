@@ -3,6 +3,7 @@
 
 import { randomUUID } from "node:crypto";
 
+import { inBackground } from "../background.js";
 import { backoff, now, renewalInterval } from "../clock.js";
 import { ATTEMPT_MS, type Cluster } from "../connection/cluster.js";
 import type { Timeline } from "../connection/timeline.js";
@@ -78,7 +79,8 @@ export class Session {
     if (!session || !tracks_acquisitions) {
       throw new RefusedError("the cluster does not track acquisitions; upgrade all its members", "UNTRACKED");
     }
-    return new Session(cluster, session.id, new Deadline(Number(session.ttl) * 1000, sent));
+    const deadline = new Deadline(Number(session.ttl) * 1000, sent);
+    return inBackground(() => new Session(cluster, session.id, deadline));
   }
 
   private constructor(

@@ -1,6 +1,6 @@
 import { keepAlive } from "../clock.js";
 import { BusyError } from "../errors.js";
-import type { Acquisition, Claim } from "../holder/acquisition.js";
+import type { Acquisition, Claim, LockClaim } from "../holder/acquisition.js";
 import type { Holder } from "../holder/holder.js";
 import { withIdentity } from "../holder/identity.js";
 import { enterScope } from "../holder/scope.js";
@@ -128,18 +128,19 @@ export class Locks {
 }
 
 function claimOf(name: string, options: LockOptions): Claim {
+  const spec = { name: validate.text("name", name), ...modeOf(options) };
   const fields = {
-    locks: [{ name: validate.text("name", name), ...modeOf(options) }],
+    locks: [spec],
     delay_s: validate.seconds("lockDelayMs", options.lockDelayMs, 0, 3_600_000),
     labels: withIdentity(validate.labels(options.labels)),
   };
-  if (options.holdAtMostMs === undefined) return { kind: "lock", name, fields };
+  if (options.holdAtMostMs === undefined) return { kind: "lock", name, spec, fields };
 
   const ms = validate.number("holdAtMostMs", options.holdAtMostMs, 1, Infinity);
-  return { kind: "lock", name, fields, limit: { ms, delaySeconds: fields.delay_s } };
+  return { kind: "lock", name, spec, fields, limit: { ms, delaySeconds: fields.delay_s } };
 }
 
-function modeOf({ mode, permits, of }: LockOptions): object {
+function modeOf({ mode, permits, of }: LockOptions): LockClaim["spec"] {
   if (permits === undefined && of === undefined) {
     return {
       mode: `LOCK_MODE_${validate.choice("mode", mode ?? "exclusive", ["exclusive", "shared"]).toUpperCase()}`,

@@ -1,13 +1,14 @@
 import { randomBytes } from "node:crypto";
 
+import { inBackground } from "../background.js";
 import { backoff, keepAlive, now, renewalInterval } from "../clock.js";
 import { ATTEMPT_MS, type Cluster } from "../connection/cluster.js";
 import { Fault } from "../connection/response.js";
 import type { Timeline } from "../connection/timeline.js";
-import { LostError, RefusedError, UnavailableError } from "../errors.js";
+import { isOutage, LostError, RefusedError, UnavailableError } from "../errors.js";
 import { IDENTITY } from "../holder/identity.js";
 import { BRIEFLY_MS } from "../holder/session.js";
-import { join, Latch, signalOf, type Stops, stopsOf, throwIfStopped, waitAny } from "../latch.js";
+import { isStopped, join, Latch, signalOf, type Stops, stopsOf, throwIfStopped, waitAny } from "../latch.js";
 import { shorten } from "../text.js";
 import * as validate from "../validate.js";
 import { defaultHost, isLocal } from "./advertise.js";
@@ -74,6 +75,10 @@ export class Registration implements AsyncDisposable {
   #timeline: Timeline;
   #mayExist = false;
   #needsDrain = false;
+  /** Set until the first registration has succeeded. */
+  #pending: { takeover: boolean } | undefined;
+  /** The reason that was last reported since the instance was registered. */
+  #reported = "";
   #removal: Promise<void> | undefined;
 
   /** @internal */
@@ -111,34 +116,25 @@ export class Registration implements AsyncDisposable {
   async start(options: RegisterOptions): Promise<void> {
     const stops = [...stopsOf(options.signal), this.#cluster.closing];
     try {
-      const takeover = validate.flag("takeover", options.takeover);
+      this.#pending = { takeover: validate.flag("takeover", options.takeover) };
       const isHere = !this.#endpoint.host || (await isLocal(this.#endpoint.host));
       if (isHere) this.#description["machine"] = IDENTITY.host;
       this.#endpoint.host ||= await defaultHost(this.#cluster.settings.endpoints, stops);
       throwIfStopped(stops);
 
       this.#mayExist = true;
-      const { outcome } = await this.#register(takeover, stops);
-      if (outcome === "ALREADY_REGISTERED") {
-        throw new RefusedError(
-          `another process is registered as ${this.id}; give each replica its own id, or set takeover after a restart`,
-          outcome,
-        );
-      }
-      if (outcome !== "REGISTERED") {
-        throw new RefusedError(
-          `${this.id} was registered with a later time; check the system clock`,
-          outcome,
-        );
-      }
+      await this.#registerFirst(this.#pending.takeover, stops);
     } catch (error) {
       // Deregistering also removes earlier incarnations, so another process's instance is at risk.
-      const mayBeAnothers = options.id !== undefined && !options.takeover;
-      if (mayBeAnothers || error instanceof RefusedError || error instanceof UnavailableError) {
-        this.#mayExist = false;
+      if (options.id !== undefined && !options.takeover) this.#mayExist = false;
+
+      if (!isOutage(error) || isStopped(stops)) {
+        if (error instanceof RefusedError || error instanceof UnavailableError) this.#mayExist = false;
+        await join(this.#remove(), [], BRIEFLY_MS);
+        throw error;
       }
-      await join(this.#remove(), [], BRIEFLY_MS);
-      throw error;
+      this.#report(error);
+      this.#changed.set();
     }
 
     this.#ended.onSet(
@@ -147,10 +143,12 @@ export class Registration implements AsyncDisposable {
         this.#changed.set();
       }),
     );
-    void this.#keepRegistered();
-    void this.#check?.run(this.#ended, (failure) =>
-      this.setHealth(failure ? "critical" : "passing", failure),
-    );
+    inBackground(() => {
+      void this.#keepRegistered();
+      void this.#check?.run(this.#ended, (failure) =>
+        this.setHealth(failure ? "critical" : "passing", failure),
+      );
+    });
   }
 
   /** Reports the health in the background. Only `passing` and `warning` instances get traffic. */
@@ -185,6 +183,29 @@ export class Registration implements AsyncDisposable {
     await this.#removal;
   }
 
+  async #registerFirst(takeover: boolean, stops: Stops): Promise<void> {
+    const { outcome } = await this.#register(takeover, stops);
+    if (outcome === "ALREADY_REGISTERED") {
+      throw new RefusedError(
+        `another process is registered as ${this.id}; give each replica its own id, or set takeover after a restart`,
+        outcome,
+      );
+    }
+    if (outcome !== "REGISTERED") {
+      throw new RefusedError(`${this.id} was registered with a later time; check the system clock`, outcome);
+    }
+    this.#pending = undefined;
+    this.#mayExist = true;
+  }
+
+  /** Warns of a new reason why the instance is not registered. All outages count as one reason. */
+  #report(error: unknown): void {
+    const reason = error instanceof RefusedError ? error.message : "outage";
+    if (reason === this.#reported) return;
+    this.#reported = reason;
+    this.#cluster.settings.warn(`cannot keep instance ${this.id} up to date`, error);
+  }
+
   async #register(takeover: boolean, stops: Stops): Promise<Result> {
     const registration = { ...this.#identity, ...this.#description, endpoints: [this.#endpoint] };
     const request = { registration, ...this.#status, takeover };
@@ -198,6 +219,7 @@ export class Registration implements AsyncDisposable {
   async #keepRegistered(): Promise<void> {
     let sent = now();
     let roundTripMs = 0;
+    let aliveAt = sent;
 
     while (!this.#ended.isSet) {
       await waitAny(
@@ -209,15 +231,22 @@ export class Registration implements AsyncDisposable {
         this.#changed = new Latch();
         sent = now();
         try {
+          if (this.#pending) {
+            if (this.#cluster.closing.isSet) return await this.#remove();
+            await this.#registerFirst(this.#pending.takeover, [this.#ended, this.#cluster.closing]);
+            sent = now();
+          }
+
           // The link may be slow rather than dead.
           const limitMs = Math.min(Math.max(this.#ttlMs / 6, 2 * roundTripMs), this.#ttlMs / 2);
           await this.#beat(sent + limitMs);
           if (this.#needsDrain) await this.#drain(limitMs);
+          aliveAt = sent;
+          this.#reported = "";
           break;
         } catch (error) {
-          if (!(error instanceof Fault) && !this.#ended.isSet) {
-            this.#cluster.settings.warn(`cannot keep instance ${this.id} up to date`, error);
-          }
+          const mayBeBrief = error instanceof Fault && now() < aliveAt + this.#ttlMs;
+          if (!mayBeBrief && !this.#ended.isSet) this.#report(error);
         } finally {
           roundTripMs = now() - sent;
         }
