@@ -2,6 +2,7 @@ package org.example.tenure;
 
 import java.util.List;
 import java.util.Objects;
+import java.util.Optional;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicLong;
@@ -28,6 +29,10 @@ public final class Registration implements AutoCloseable {
   private final ReentrantLock sending = new ReentrantLock(true);
 
   private long sequence;
+  private volatile boolean takeover;
+  private volatile boolean isPending = true;
+  private volatile boolean hasOwnId;
+  private volatile @Nullable TenureException failure;
   private volatile Status declared;
   private volatile Status checked = new Status(Health.PASSING, "");
   private volatile @Nullable Json drain;
@@ -60,6 +65,11 @@ public final class Registration implements AutoCloseable {
     return isClosed.get() ? Health.CRITICAL : status().health;
   }
 
+  /** Returns why the instance is not registered at present. It keeps trying in the background. */
+  public Optional<TenureException> failure() {
+    return Optional.ofNullable(failure);
+  }
+
   /** Stores a health at once. If that throws in an outage, later heartbeats carry it. */
   public void health(Health health, String note) {
     if (isClosed.get()) {
@@ -69,13 +79,18 @@ public final class Registration implements AutoCloseable {
         new Status(
             Objects.requireNonNull(health, "health"),
             Arguments.text("the note", note, 0, NOTE_BYTES_MAX));
-    register(false, life.atMost(cluster.timeout));
+    if (isPending) {
+      changes.release();
+    } else {
+      register(life.atMost(cluster.timeout));
+    }
   }
 
   /** Removes the instance. If the cluster is unreachable, it is lost after its TTL instead. */
   @Override
   public void close() {
-    if (!stop()) {
+    // Deregistering also removes the instance of an earlier process that still has the id.
+    if (!stop() || (isPending && !hasOwnId && !takeover)) {
       return;
     }
     try {
@@ -92,17 +107,25 @@ public final class Registration implements AutoCloseable {
     return "instance " + id() + " of " + identity.text("service");
   }
 
-  void start(boolean takeover, @Nullable HealthCheck check) {
+  void start(boolean takeover, boolean hasOwnId, @Nullable HealthCheck check) {
+    this.takeover = takeover;
+    this.hasOwnId = hasOwnId;
     if (check != null) {
       checked = new Status(Health.STARTING, "");
     }
     registry.add(this);
     try {
-      register(takeover, life.atMost(cluster.timeout));
+      register(life.atMost(cluster.timeout));
     } catch (TenureException e) {
-      // Deregistering could remove another process's instance with this id.
-      stop();
-      throw e;
+      boolean isOutage =
+          e.getClass() == UnavailableException.class
+              || e.getClass() == OutcomeUnknownException.class;
+      if (!isOutage) {
+        // Deregistering could remove another process's instance with this id.
+        stop();
+        throw e;
+      }
+      report(e);
     }
 
     Threads.start(this::keepAlive);
@@ -145,6 +168,21 @@ public final class Registration implements AutoCloseable {
     }
   }
 
+  /** Logs a new reason why the instance is not registered. All outages count as one reason. */
+  private void report(TenureException error) {
+    if (!Objects.equals(reasonOf(failure), reasonOf(error))) {
+      Log.warning("cannot keep " + this + " registered: " + error.getMessage());
+    }
+    failure = error;
+  }
+
+  private static @Nullable String reasonOf(@Nullable TenureException error) {
+    if (error == null) {
+      return null;
+    }
+    return error instanceof RefusedException ? error.getMessage() : "outage";
+  }
+
   private boolean stop() {
     registry.remove(this);
     return !isClosed.getAndSet(true);
@@ -168,19 +206,22 @@ public final class Registration implements AutoCloseable {
     return message.with("health", "HEALTH_" + status.health).with("note", status.note);
   }
 
-  private void register(boolean takeover, Limit limit) {
+  private void register(Limit limit) {
     sending.lock();
     try {
       // A restore can bring back an earlier process with this id. A later one is never replaced.
       Json request =
           Json.of("registration", description.with("sequence", sequence++))
-              .with("takeover", takeover || timeline.hasEnded());
+              .with("takeover", isPending ? takeover : timeline.hasEnded());
       Call call = new Call("/v1/registry/register", withStatus(request)).urgent();
       Json response = cluster.send(call, limit);
 
       String outcome = response.text("outcome");
       if (!outcome.equals("REGISTERED")) {
-        stop();
+        // After an outage, an earlier process keeps the id for another TTL.
+        if (!isPending) {
+          stop();
+        }
         throw new RefusedException(
             this
                 + (outcome.equals("ALREADY_REGISTERED")
@@ -189,6 +230,7 @@ public final class Registration implements AutoCloseable {
                     : " was replaced or deregistered"),
             outcome);
       }
+      isPending = false;
       timeline = Objects.requireNonNull(call.timeline);
       confirm(response, call);
 
@@ -209,7 +251,7 @@ public final class Registration implements AutoCloseable {
 
       Backoff backoff = new Backoff();
       while (!life.isReached() && !beat()) {
-        backoff.pause(life.atMost(deadline.ttl() / 6));
+        backoff.pause(life.atMost(isPending ? cluster.timeout : deadline.ttl() / 6));
       }
     }
   }
@@ -217,33 +259,44 @@ public final class Registration implements AutoCloseable {
   private boolean beat() {
     sending.lock();
     try {
-      // Once the instance is lost, haste is useless, and a slow link needs more time.
-      double seconds = Clock.now() < deadline.endAt() ? deadline.attemptSeconds() : cluster.timeout;
-      Json heartbeat = withStatus(identity.copy()).with("confirmed", true);
-      Call call = new Call("/v1/registry/beat", Json.of("heartbeats", List.of(heartbeat))).urgent();
-      Json result = cluster.send(call, life.atMost(seconds)).first("results");
-
-      if (result.text("outcome").equals("ALIVE") && !timeline.hasEnded()) {
-        confirm(result, call);
+      if (!isPending && sendHeartbeat()) {
+        return true;
       } else if (drain != null) {
         // Registering again would bring the traffic back.
         close();
       } else {
-        register(false, life.atMost(cluster.timeout));
+        register(life.atMost(cluster.timeout));
       }
       return true;
-    } catch (RefusedException e) {
-      Log.warning("cannot keep " + this + " registered: " + e.getMessage());
-      return false;
     } catch (TenureException e) {
-      Log.debug("cannot send a heartbeat of " + this + ": " + e.getMessage());
+      if (e instanceof RefusedException || (!isClosed.get() && Clock.now() >= deadline.endAt())) {
+        report(e);
+      } else {
+        Log.debug("cannot send a heartbeat of " + this + ": " + e.getMessage());
+      }
       return false;
     } finally {
       sending.unlock();
     }
   }
 
+  /** Returns whether the instance is still registered. */
+  private boolean sendHeartbeat() {
+    // Once the instance is lost, haste is useless, and a slow link needs more time.
+    double seconds = Clock.now() < deadline.endAt() ? deadline.attemptSeconds() : cluster.timeout;
+    Json heartbeat = withStatus(identity.copy()).with("confirmed", true);
+    Call call = new Call("/v1/registry/beat", Json.of("heartbeats", List.of(heartbeat))).urgent();
+    Json result = cluster.send(call, life.atMost(seconds)).first("results");
+
+    boolean isAlive = result.text("outcome").equals("ALIVE") && !timeline.hasEnded();
+    if (isAlive) {
+      confirm(result, call);
+    }
+    return isAlive;
+  }
+
   private void confirm(Json result, Call call) {
+    failure = null;
     Deadline previous = deadline;
     deadline = previous.renewed((double) Math.max(result.number("ttl_s"), 1), call.sentAt);
   }

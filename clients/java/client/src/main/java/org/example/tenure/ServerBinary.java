@@ -2,6 +2,7 @@ package org.example.tenure;
 
 import java.io.IOException;
 import java.io.InputStream;
+import java.io.OutputStream;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.nio.file.attribute.PosixFilePermissions;
@@ -38,8 +39,22 @@ final class ServerBinary {
       }
 
       Path copy = folder.resolve("tenured");
-      Files.copy(packaged, copy);
+      copyInChild(packaged, copy);
       return Files.setPosixFilePermissions(copy, PosixFilePermissions.fromString("rwx------"));
+    }
+  }
+
+  /**
+   * Linux does not run a file that is open for writing. If this process opened it, a child that
+   * another thread is starting would inherit the descriptor.
+   */
+  private static void copyInChild(InputStream source, Path target) throws IOException {
+    Process writer = new ProcessBuilder("/bin/sh", "-c", "cat > \"$0\"", target.toString()).start();
+    try (OutputStream input = writer.getOutputStream()) {
+      source.transferTo(input);
+    }
+    if (writer.onExit().join().exitValue() != 0) {
+      throw new IOException("cannot write " + target);
     }
   }
 

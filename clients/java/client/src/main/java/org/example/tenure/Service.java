@@ -105,7 +105,10 @@ public final class Service {
     return this;
   }
 
-  /** Registers the instance, and keeps it registered until it or the client is closed. */
+  /**
+   * Registers the instance, and keeps it registered until it or the client is closed. In an outage
+   * that outlasts the client's timeout, it logs a warning and continues in the background.
+   */
   public Registration register() {
     Arguments.require(
         endpoint.has("port") || !(endpoint.has("host") || endpoint.has("protocol")),
@@ -127,7 +130,7 @@ public final class Service {
     }
 
     Registration registration = new Registration(cluster, registry, instance, health);
-    registration.start(takeover, check);
+    registration.start(takeover, !description.has("id"), check);
     return registration;
   }
 

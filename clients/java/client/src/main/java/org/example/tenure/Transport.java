@@ -144,12 +144,12 @@ final class Transport {
       member.answeredAt = Clock.now();
       while (call.listener != null && response.status == 200) {
         Watchdog.watch(connection, limit.atMost(call.silenceMax));
-        call.listener.accept(decode(response, response.readLine(), timeline));
+        call.listener.accept(decode(response, response.readLine(), timeline, token));
       }
 
       String body = response.readBody();
       isReusable = response.allowsReuse();
-      return decode(response, body, timeline);
+      return decode(response, body, timeline, token);
     } catch (IOException e) {
       if (connection.isRejection(e)) {
         throw new Fault(
@@ -181,6 +181,8 @@ final class Transport {
     var head = new StringBuilder(256);
     head.append("POST ").append(call.path).append(" HTTP/1.1\r\nHost: ").append(member.endpoint);
     head.append("\r\nContent-Type: application/json\r\nContent-Length: ").append(body.length);
+    // An older member lacks the newest fields.
+    head.append("\r\nPrefer: handling=lenient");
     if (timeline.id != 0) {
       head.append("\r\nGrpc-Metadata-Tenure-Cluster-Id: ").append(Long.toHexString(timeline.id));
     }
@@ -198,7 +200,7 @@ final class Transport {
     return request;
   }
 
-  private Json decode(Response response, String text, Timeline timeline) {
+  private Json decode(Response response, String text, Timeline timeline, String token) {
     Json message = Json.parse(text);
     if (response.status == 200 && (message.has("header") || message.has("result"))) {
       Json result = message.has("result") ? message.object("result") : message;
@@ -217,8 +219,14 @@ final class Transport {
       fault.otherCluster = OtherCluster.of(error);
       throw fault;
     }
-    throw Fault.codeOf(error) > 0
-        ? Fault.ofError(error, response.headers)
-        : Fault.ofPage(response.status, text);
+    if (Fault.codeOf(error) > 0) {
+      throw Fault.ofError(error, response.headers);
+    }
+
+    // Once the cluster has been reached, a proxy's page means an outage.
+    Fault page = Fault.ofPage(response.status, text);
+    boolean mayLogIn = page.kind == Fault.Kind.LOGIN && !token.isEmpty();
+    boolean isOutage = timeline.id != 0 && response.status != 413 && !mayLogIn;
+    throw isOutage ? new Fault(Fault.Kind.ELSEWHERE, true, page.text) : page;
   }
 }

@@ -5,6 +5,7 @@ import java.util.List;
 import java.util.Locale;
 import java.util.Map;
 import java.util.Objects;
+import java.util.Optional;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.locks.ReentrantLock;
 import java.util.function.Consumer;
@@ -12,6 +13,7 @@ import org.example.tenure.Health;
 import org.example.tenure.Registration;
 import org.example.tenure.Service;
 import org.example.tenure.Tenure;
+import org.example.tenure.TenureException;
 import org.springframework.util.Assert;
 
 /** The instances that an application has registered. It needs no class of Spring Cloud. */
@@ -89,6 +91,10 @@ final class Registrar {
           instance.id + " of " + instance.service + " is not registered");
     }
     registration.health(health, "the application's status is " + status);
+  }
+
+  Optional<TenureException> failure(Description instance) {
+    return Optional.ofNullable(registered.get(instance.key())).flatMap(Registration::failure);
   }
 
   boolean isUp(Description instance) {

@@ -20,20 +20,19 @@ import org.springframework.context.SmartLifecycle;
  * The registration of this application, whose health follows its readiness.
  *
  * <p>The default phase starts after the web server and stops before it, so the port is open for as
- * long as the instance is registered. After a failure, it keeps trying in the background.
+ * long as the instance is registered. The client outlasts outages by itself.
  */
 class RegistrationLifecycle
     implements SmartLifecycle, ApplicationListener<AvailabilityChangeEvent<ReadinessState>> {
   static final String AUTOMATIC = "spring.cloud.service-registry.auto-registration.enabled";
   private static final Log LOG = LogFactory.getLog(RegistrationLifecycle.class);
-  private static final Duration PAUSE_IN_OUTAGE = Duration.ofSeconds(1);
 
   /** Failed logins are throttled and audited, so a refused registration is repeated less often. */
   private static final Duration PAUSE_AFTER_REFUSAL = Duration.ofSeconds(30);
 
   private static final State UNREGISTERED = new State("UNKNOWN", "the instance is not registered");
 
-  /** A failure that is not an outage fails the application's start. */
+  /** A refusal fails the application's start. Otherwise the registration is repeated. */
   boolean isRequired;
 
   /** Runs after each registration. */
@@ -62,7 +61,10 @@ class RegistrationLifecycle
 
   /** Returns UP once the instance is registered, or if there is none to register. Never waits. */
   State state() {
-    return state;
+    State own = state;
+    return running && own.isUp()
+        ? registrar.failure(instance.get()).map(RegistrationLifecycle::stateAfter).orElse(own)
+        : own;
   }
 
   @Override
@@ -88,14 +90,13 @@ class RegistrationLifecycle
       }
       registrar.register(instance.get(), service -> addHealth(service, wasReady));
     } catch (RuntimeException e) {
-      if (mustSucceed && !isOutage(e)) {
+      if (mustSucceed) {
         throw e;
       }
       onFailure(e);
       return;
     }
 
-    LOG.info("the application is registered");
     state = State.UP;
     if (!running) {
       registrar.deregister(instance.get());
@@ -113,20 +114,18 @@ class RegistrationLifecycle
       return;
     }
 
-    boolean isOutage = isOutage(error);
-    var failure =
-        new State(isOutage ? "UNKNOWN" : "DOWN", "cannot register: " + error.getMessage());
-    if (state.equals(UNREGISTERED) || !state.status().equals(failure.status())) {
+    if (state.equals(UNREGISTERED)) {
       LOG.error("the application runs unregistered, and keeps trying to register", error);
     }
-
-    state = failure;
-    Background.after(isOutage ? PAUSE_IN_OUTAGE : PAUSE_AFTER_REFUSAL, () -> register(false));
+    state = stateAfter(error);
+    Background.after(PAUSE_AFTER_REFUSAL, () -> register(false));
   }
 
-  private static boolean isOutage(RuntimeException error) {
-    return error instanceof TenureException
-        && !(error instanceof RefusedException || error instanceof UntrustedException);
+  private static State stateAfter(RuntimeException error) {
+    boolean isOutage =
+        error instanceof TenureException
+            && !(error instanceof RefusedException || error instanceof UntrustedException);
+    return new State(isOutage ? "UNKNOWN" : "DOWN", "cannot register: " + error.getMessage());
   }
 
   private void addHealth(Service service, boolean isReady) {
