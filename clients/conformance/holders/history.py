@@ -60,6 +60,10 @@ class Request:
     #: Libraries: never look for a signal, and ignore interruptions. After `finish`, write the key
     #: `names[0]` under the guard. A `tick` without a check comes first and last.
     oblivious: bool = False
+    #: Libraries, for a term: do not listen for handovers.
+    deaf: bool = False
+    #: Libraries, for a lock: hold a bare handle, which the job itself releases at its end.
+    bare: bool = False
     #: Run as a scheduled job with retries, for this slot in Unix seconds.
     slot: int = 0
 

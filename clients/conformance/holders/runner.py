@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Awaitable, Iterator
 from fnmatch import fnmatchcase
 
-from . import directed, fencing, liveness, shutdown, wire
+from . import directed, fencing, liveness, shutdown, stopping, wire
 from .api import Refused
 from .checker import check
 from .clocks import ClockedCluster
@@ -38,7 +38,8 @@ MEMBER_SCHEDULE = "random/member-faults"
 
 
 def directed_scripts(drivers: list[str]) -> dict[str, Script]:
-    tables = [module.scripts(kind) for kind in drivers for module in (directed, fencing, shutdown)]
+    modules = (directed, fencing, shutdown, stopping)
+    tables = [module.scripts(kind) for kind in drivers for module in modules]
     scripts = {name: script for table in tables for name, script in table.items()}
     # Alternating the drivers spreads the load.
     alternating = dict(sorted(scripts.items(), key=lambda item: item[0].split("/")[1]))

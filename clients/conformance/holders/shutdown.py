@@ -63,16 +63,27 @@ async def outlasting_work(mode: str, kind: str, episode: Episode) -> None:
     await successor.running()
 
 
+async def bare_handle(kind: str, episode: Episode) -> None:
+    """`close` tells a handle to stop, and leaves it to expire. The checker reports an early release."""
+    resource = episode.resource("exclusive")
+    client = await episode.client(kind, 6 * episode.attempt)
+    holder = await episode.hold(resource, client, bare=True, linger=2 * HARD_LIMIT)
+    successor = await episode.enqueue(resource)
+
+    client.close()
+    await holder.reaches("lost", rule="never-told")
+    await successor.running()
+
+
 async def finished_job(kind: str, episode: Episode) -> None:
-    """A job that completes after `close` has returned is recorded as it ended."""
+    """A job that `close` has asked to stop is recorded as failed, although it never looks for that."""
     client = await episode.client(kind, LONG_TTL, timeout=4 * episode.attempt)
     job = await episode.hold(episode.resource("exclusive"), client, oblivious=True, slot=int(time.time()))
 
     await close_under(job)
     job.order("finish")
     await job.reaches("done")
-    # A task has been cancelled by then, and a Java thread interrupted, whether or not it looks for that.
-    await require_record(episode, "failed" if kind in ("asyncio", "java") else "succeeded")
+    await require_record(episode, "failed")
 
 
 async def stopped_job(kind: str, episode: Episode) -> None:
@@ -192,8 +203,8 @@ def scripts(kind: str) -> dict[str, Script]:
         "term": partial(outlasting_work, "term", kind),
         "finished-job": partial(finished_job, kind),
     }
-    # A command's exit code alone decides its result.
     if kind != "cli":
+        table["bare-handle"] = partial(bare_handle, kind)
         table["stopped-job"] = partial(stopped_job, kind)
         table["grace-nothing-new"] = partial(nothing_new, kind)
         table["grace-lost"] = partial(lost_grant, kind)
