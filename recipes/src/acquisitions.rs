@@ -1,4 +1,4 @@
-//! Operations on all tracked acquisitions of a session, whether of locks or of elections: reporting
+//! Operations on all acquisitions of a session, whether of locks or of elections: reporting
 //! them, ending them for their owner, and revoking them when the session is killed.
 
 mod end;

@@ -217,7 +217,7 @@ impl<P: Primitives> Elections<P> {
     }
 
     /// Grants the leases for a transition's timers, then tries to commit the transition. Returns
-    /// the commit revision on success. If the transition revokes a tracked leader, also starts the
+    /// the commit revision on success. If the transition revokes a term, also starts the
     /// revocation timers of its session.
     async fn try_transition(
         &self,

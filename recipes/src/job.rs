@@ -1,8 +1,5 @@
 //! Jobs that start at most once per slot, although several hosts are triggered. The holder of the
 //! job's lock records the slot before it starts the job, and later callers skip a recorded slot.
-//!
-//! `period`, `slot` and `record` are rules without a store, which the Rust client also applies by
-//! itself. The Go and Python libraries repeat them; clients/conformance/once.json keeps all alike.
 
 mod calls;
 mod period;

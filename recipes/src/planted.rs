@@ -7,6 +7,8 @@ use std::cell::Cell;
 pub enum Bug {
     /// The successor of a deposed leader does not wait for it to stop.
     NoBarrier,
+    /// A renewal succeeds although it cannot tell of a revocation.
+    SilentRenewal,
     /// Shared waiters are admitted in one revision, and so get the same token.
     EqualTokens,
     /// A guard also holds if its key is gone.

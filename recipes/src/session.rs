@@ -212,18 +212,6 @@ pub async fn close<P: Primitives>(
     Ok(revoked)
 }
 
-/// Ends a session by force and records the reason. Returns whether the session existed.
-///
-/// Successors do not wait for the owner to acknowledge. Use [`crate::acquisitions::kill`] for that.
-pub async fn kill<P: Primitives>(
-    primitives: &P,
-    root: &Root,
-    unused_lease: i64,
-    ended: &Ended,
-) -> Result<bool, Error> {
-    Ok(record_kill(primitives, root, unused_lease, ended).await? && revoke(primitives, ended.session).await?)
-}
-
 /// Records that a session is being killed. Returns whether it exists.
 pub(crate) async fn record_kill<P: Primitives>(
     primitives: &P,

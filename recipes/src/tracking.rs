@@ -8,7 +8,7 @@ use crate::key::{Root, hexadecimal};
 use crate::step::Step;
 
 /// Returns the key that is written whenever a session's owner should read a new report.
-pub(crate) fn notice_key(root: &Root, session: i64) -> Vec<u8> {
+pub fn notice_key(root: &Root, session: i64) -> Vec<u8> {
     root.key(&["notice", &hexadecimal(session)])
 }
 

@@ -7,6 +7,7 @@
 //! services, and the parts of responses that all share.
 
 mod claims;
+mod completion;
 mod etcd;
 mod grpc;
 mod header;

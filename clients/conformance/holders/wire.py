@@ -144,6 +144,29 @@ async def barrier(action: str, mode: str, episode: Episode) -> None:
     assume(observed, "the revocation came too close to the deadline")
 
 
+async def untold(renewal: str, mode: str, episode: Episode) -> None:
+    """A renewal that cannot report a revocation fails, and the successor waits for the holder's word."""
+    resource = episode.resource(mode)
+    holder = await Caller.open(resource)
+    grant = await holder.hold(acquisition_id=int(renewal == "no-report"))
+    successor = await Caller.open(resource.exclusively(), SUCCESSOR)
+    await successor.acquire()
+
+    if renewal == "revoked-lease":
+        await episode.cluster.call("/v3/lease/revoke", ID=holder.session)
+    else:
+        await resource.revoke("depose" if mode == "term" else "break", grant)
+    response = await episode.cluster.call(
+        "sessions/beat", sessions=[holder.session], report=renewal != "no-report"
+    )
+    require("ttl" not in response["beats"][0], "vouched", "a renewal hid a revocation")
+
+    await asyncio.sleep(WINDOW)
+    require(not any(one.token for one in await resource.entries()), "barrier", "the successor did not wait")
+    await episode.cluster.call("sessions/close", session=holder.session)
+    await successor.hold()
+
+
 async def lagging_report(episode: Episode) -> None:
     """A member that has not received a revocation does not vouch for the grant. Needs the peer proxy."""
     cluster = episode.cluster
@@ -228,8 +251,9 @@ async def late_downgrade(episode: Episode) -> None:
 
 async def lose(episode: Episode, caller: Caller, grant: Entry, how: str) -> None:
     """End a grant in a way that starts its lock delay."""
-    if how == "expiry":
+    if how == "kill":
         await episode.cluster.call("/v3/lease/revoke", ID=caller.session)
+        await caller.end()
     else:
         await caller.resource.revoke("break", grant)
         await caller.end()
@@ -304,9 +328,13 @@ def scripts() -> dict[str, Script]:
     for how in ("unsent", "released", "revoked"):
         table[f"ended-id-{how}-lock"] = partial(ended_id, how, "exclusive")
         table[f"ended-id-{how}-term"] = partial(ended_id, how, "term")
-    for how in ("expiry", "break"):
+    for how in ("kill", "break"):
         table[f"upgrade-in-delay-{how}"] = partial(upgrade_in_delay, how)
         table[f"shortened-delay-{how}"] = partial(shortened_delay, how)
+
+    for how in ("no-id", "no-report", "revoked-lease"):
+        table[f"untold-{how}-lock"] = partial(untold, how, "exclusive")
+        table[f"untold-{how}-term"] = partial(untold, how, "term")
 
     table["keep-place-untracked"] = partial(keep_place, 0)
     table["keep-place-tracked"] = partial(keep_place, 1)

@@ -161,10 +161,14 @@ async fn run(owner: Arc<Owner>, command: Value, job: Job) -> Result<(), Error> {
         let priority = command["priority"].as_i64().unwrap_or_default() as i32;
         let candidate = owner.client.election(name).candidate(text(&command["candidate"]));
         let candidate = candidate.session(&session).priority(priority).label("job", &job.id);
+        let is_deaf = command["deaf"] == true;
         return candidate
             .run(|term| {
                 let mut work = Work::enter(job, &term);
-                async move { drop(work.next_conversion(&term, term.handover()).await) }
+                async move {
+                    let handover = async { if is_deaf { pending().await } else { term.handover().await } };
+                    work.next_conversion(&term, handover).await;
+                }
             })
             .await;
     }

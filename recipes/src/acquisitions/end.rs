@@ -1,4 +1,4 @@
-//! Ends tracked acquisitions: by id for their owner, or all of them when their session is killed.
+//! Ends acquisitions: by id for their owner, or all of them when their session is killed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -73,11 +73,10 @@ pub async fn barriers<P: Primitives>(
     Ok(pending.into_iter().map(|pending| pending.record.barrier).filter(|key| !key.is_empty()).collect())
 }
 
-/// Kills a session and revokes its tracked grants. Returns whether the session existed.
+/// Kills a session and revokes its grants. Returns whether the session existed.
 ///
-/// Unlike with [`session::kill`], successors wait until the owner acknowledges the revocation or
-/// the session's remaining TTL has passed. `unused_lease` is a free lease id for the record of the
-/// session's end.
+/// Successors wait until the owner acknowledges the revocation or the session's remaining TTL has
+/// passed. `unused_lease` is a free lease id for the record of the session's end.
 pub async fn kill<P: LeaseKeys>(
     primitives: &P,
     root: &Root,
@@ -88,7 +87,7 @@ pub async fn kill<P: LeaseKeys>(
     // Without a list of ids, the call selects all acquisitions of the session.
     let call = Call { primitives, root, session, ids: None, unix_ms: ended.unix_ms };
 
-    // Once the end is on record, no tracked acquisition can start.
+    // Once the end is on record, no acquisition can start.
     let existed = session::record_kill(primitives, root, unused_lease, ended).await?;
     call.clear(Some(ended)).await?;
 
@@ -156,10 +155,10 @@ impl<P: LeaseKeys> Call<'_, P> {
     /// abandon waiters faster than they are removed.
     async fn delete_waiters(&self, items: &[Item]) -> Result<(), Failure> {
         // One nested transaction per acquisition, so that a conflict skips only that waiter.
-        let mut waiters: BTreeMap<i64, Step> = BTreeMap::new();
+        let mut waiters: BTreeMap<(i64, i64), Step> = BTreeMap::new();
         for item in items {
             let Role::Waiter { keys } = &item.role else { continue };
-            let step = waiters.entry(item.acquisition_id).or_default();
+            let step = waiters.entry((item.acquisition_id, item.created)).or_default();
             step.require_created(keys[0].clone(), item.created);
             for key in keys {
                 step.delete(key.clone());

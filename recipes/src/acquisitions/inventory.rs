@@ -1,4 +1,4 @@
-//! Finds a session's tracked acquisitions among the keys of its lease. No index is stored that
+//! Finds a session's acquisitions among the keys of its lease. No index is stored that
 //! could disagree with them.
 
 use std::collections::BTreeSet;
@@ -37,13 +37,13 @@ pub trait LeaseKeys: Primitives {
     }
 }
 
-/// The tracked acquisitions of a session at one revision.
+/// The acquisitions of a session at one revision.
 pub(super) struct Inventory {
     pub items: Vec<Item>,
     pub revision: i64,
 }
 
-/// One key of a tracked acquisition. An acquisition of several locks has one per lock.
+/// One key of an acquisition. An acquisition of several locks has one per lock.
 pub(super) struct Item {
     pub acquisition_id: i64,
     /// Name of the lock or election.
@@ -64,7 +64,7 @@ pub(super) enum Role {
 }
 
 impl Inventory {
-    /// Reads a session's tracked acquisitions: those with these `ids`, or else all. Returns `None`
+    /// Reads a session's acquisitions: those with these `ids`, or else all. Returns `None`
     /// if the session has ended.
     pub async fn read<P: LeaseKeys>(
         primitives: &P,
@@ -81,9 +81,8 @@ impl Inventory {
 
         let mut items = Vec::with_capacity(keys.len());
         for kv in &keys {
-            // A damaged value must not fail the whole session's renewals. The id 0 marks an untracked
-            // acquisition.
-            items.extend(decode_item(root, kv).ok().flatten().filter(|item| item.acquisition_id != 0));
+            // A damaged value must not fail the whole session's renewals.
+            items.extend(decode_item(root, kv).ok().flatten());
         }
         items.retain(|item| ids.is_none_or(|ids| ids.contains(&item.acquisition_id)));
         Ok(Some(Inventory { items, revision }))

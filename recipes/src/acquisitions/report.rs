@@ -88,6 +88,8 @@ async fn read<P: LeaseKeys>(
         acquisitions.insert(id, Acquisition { id, state, token, revocation, ..Acquisition::default() });
     }
 
+    // A report cannot name the grants without an id.
+    acquisitions.remove(&0);
     Ok(Some(SessionReport { revision, acquisitions: acquisitions.into_values().collect() }))
 }
 

@@ -83,12 +83,13 @@ impl<P: Primitives> Elections<P> {
                 break;
             }
 
-            // A tracked request uses up its id. An untracked one may be a deposed leader's retry.
+            slot.check_unused()?;
             let mut step = Step::default();
-            if let Some(slot) = slot {
-                slot.check_unused()?;
-                slot.consume(&mut step);
-            } else if if_deposed == IfDeposed::Report
+            slot.consume(&mut step);
+
+            // A request without an id may be a deposed leader's retry.
+            if !tracked
+                && if_deposed == IfDeposed::Report
                 && let Some(term) = self.deposed_term(keys, id, session, &state).await?
             {
                 return Ok(Enqueued { state, deposed_term: Some(term) });

@@ -355,13 +355,11 @@ fn elect_by_quorum(state: &State) -> Transition {
 }
 
 /// Builds the transition that removes a deposed or killed leader. `by` names the requester. Elects
-/// a successor in the same transition if neither a revocation nor a lock delay has to be awaited.
+/// a successor in the same transition only with `skip_delay`.
 fn remove_leader(state: &State, ending: Ending, by: &str, skip_delay: bool) -> Transition {
     debug_assert!(state.has_leader);
-    // The id 0 marks an untracked acquisition, for which no revocation is recorded.
-    let tracked = state.last_leader().is_some_and(|leader| leader.acquisition_id != 0);
     let cause = if ending.end == End::Deposed { Cause::Deposed } else { Cause::Killed };
-    let revocation = state.leading().filter(|_| tracked).map(|term| Revocation {
+    let revocation = state.leading().map(|term| Revocation {
         cause: cause.into(),
         token: term.token,
         reason: ending.note.clone(),
@@ -369,20 +367,15 @@ fn remove_leader(state: &State, ending: Ending, by: &str, skip_delay: bool) -> T
         ..Revocation::default()
     });
 
-    // A tracked leader blocks successors until it acknowledges the revocation or its deadline
+    // The leader blocks successors until it acknowledges the revocation or its deadline
     // passes. The lock delay starts afterwards.
-    let delay_s = state.policy.lock_delay_s;
-    let has_delay = delay_s != 0;
+    let has_delay = state.policy.lock_delay_s != 0;
     let next = if skip_delay || planted::is(Bug::NoBarrier) {
         succeed_at_once(state)
-    } else if tracked {
+    } else {
         let open_timers =
             if has_delay { vec![Timer::Revocation, Timer::DelayPending] } else { vec![Timer::Revocation] };
         Transition { open_timers, ..Transition::default() }
-    } else if has_delay {
-        Transition { timers: vec![(Timer::Delay, delay_s)], ..Transition::default() }
-    } else {
-        succeed_at_once(state)
     };
     Transition { end: Some(ending), revocation, ..next }
 }

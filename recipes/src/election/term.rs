@@ -8,8 +8,8 @@ use tenure_proto::tenure::v1::election_resign_response::Outcome as ResignOutcome
 use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::update_candidate_response::Outcome as UpdateOutcome;
 use tenure_proto::tenure::v1::{
-    DeposeRequest, DeposeResponse, ElectionProclaimRequest, ElectionProclaimResponse, ElectionResignRequest,
-    ElectionResignResponse, ElectionTerm, Ended, UpdateCandidateResponse,
+    Candidate, DeposeRequest, DeposeResponse, ElectionProclaimRequest, ElectionProclaimResponse,
+    ElectionResignRequest, ElectionResignResponse, ElectionTerm, Ended, UpdateCandidateResponse,
 };
 
 use super::keys::{Keys, Timer};
@@ -61,7 +61,7 @@ impl<P: Primitives> Elections<P> {
         }
     }
 
-    /// Records that the leader with this token no longer works, although it keeps its term.
+    /// Records when the leader with this token was first asked to stop.
     pub(super) async fn mark_stopping(
         &self,
         name: &str,
@@ -77,7 +77,8 @@ impl<P: Primitives> Elections<P> {
                 None => UpdateOutcome::NotStanding,
                 Some(term) if term.stopping => UpdateOutcome::Leading,
                 Some(term) => {
-                    let updated = ElectionTerm { stopping: true, ..term.clone() };
+                    let updated =
+                        ElectionTerm { stopping: true, stopping_unix_ms: state.unix_ms, ..term.clone() };
                     attempts.record(&keys, self.commit(update_term_txn(&keys, &state, &updated)).await)?;
                     continue;
                 }
@@ -100,6 +101,9 @@ impl<P: Primitives> Elections<P> {
             Departure::Ended | Departure::NotCurrent => {
                 // The term had already ended, possibly by an earlier attempt of this request.
                 let (ended, read_revision) = self.find_ended_term(&keys, request.token).await?;
+                if let Some(leader) = ended.as_ref().and_then(|term| term.leader.as_ref()) {
+                    self.acknowledge(&keys, leader, request.token).await?;
+                }
                 let was_voluntary = ended
                     .is_some_and(|term| matches!(term.end(), End::Resigned | End::Transferred | End::Closed));
                 let outcome = if was_voluntary { ResignOutcome::Resigned } else { ResignOutcome::NotCurrent };
@@ -108,6 +112,15 @@ impl<P: Primitives> Elections<P> {
         };
 
         Ok(ElectionResignResponse { header: header(revision), outcome: outcome.into(), next })
+    }
+
+    /// Acknowledges the revocation of an ended term, if its leader has no acquisition id.
+    async fn acknowledge(&self, keys: &Keys, leader: &Candidate, token: i64) -> Result<(), Failure> {
+        let record = revocation::key(&self.root, leader.session_id, 0, keys.name(), None);
+        if leader.acquisition_id == 0 && revocation::acknowledge(&self.primitives, record, token).await? {
+            self.run_due_transitions(keys).await?;
+        }
+        Ok(())
     }
 
     /// Ends a term by force, at an operator's request.
@@ -121,7 +134,7 @@ impl<P: Primitives> Elections<P> {
             |state: &state::State| rules::depose(state, request.token, &request.note, request.skip_delay);
         let Decision { revision, committed, next, .. } = self.decide(&keys, rule).await?;
 
-        // A tracked leader may still block its successor. The response says for how long.
+        // The leader may still block its successor. The response says for how long.
         let barrier = self.primitives.range(ops::get_key(keys.timer(Timer::Revocation))).await?.kvs;
         let max_wait_s = revocation::max_wait_s(&self.primitives, &barrier).await?;
         if committed {

@@ -38,7 +38,7 @@ pub(super) struct Transition {
     pub open_timers: Vec<Timer>,
     /// Periods to end now.
     pub stopped_timers: Vec<Timer>,
-    /// Set if the term of a tracked leader is ended by force.
+    /// Set if the term is ended by force.
     pub revocation: Option<Revocation>,
 }
 
@@ -172,11 +172,11 @@ impl Transition {
             let barrier = if blocks { keys.timer(Timer::Revocation) } else { Vec::new() };
             let revocation = Some(Revocation { name: keys.name().to_owned(), ..revocation });
             let record = RevocationRecord { session, acquisition_id, revocation, barrier: barrier.into() };
-            revocation::begin(&mut step, root, &record);
+            revocation::begin(&mut step, root, &record, None);
         }
         // A revocation's record is removed together with its barrier.
         if self.stopped_timers.contains(&Timer::Revocation) {
-            step.delete(revocation::key(root, session, acquisition_id, keys.name()));
+            step.delete(revocation::key(root, session, acquisition_id, keys.name(), None));
         }
         step
     }

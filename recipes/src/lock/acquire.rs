@@ -116,8 +116,7 @@ struct Snapshot {
     locks: Vec<LockState>,
     /// Always false after a read with [`Freshness::Serializable`], which omits the owner's keys.
     owner_has_keys: bool,
-    /// `None` for an untracked acquisition.
-    slot: Option<Slot>,
+    slot: Slot,
     revision: i64,
 }
 
@@ -142,7 +141,7 @@ impl<P: Primitives> Call<'_, P> {
     ) -> Result<Attempt<Acquired>, Error> {
         let snapshot = self.read(request, freshness).await?;
 
-        let used_id_error = snapshot.slot.as_ref().and_then(|slot| slot.check_unused().err());
+        let used_id_error = snapshot.slot.check_unused().err();
         let step = self.base_step(request, &snapshot);
         // Without a state key there are no holders and no waiters.
         let in_use = snapshot.locks.iter().any(|lock| lock.stored.exists());
@@ -192,10 +191,7 @@ impl<P: Primitives> Call<'_, P> {
         }
 
         let slot_keys = SlotKeys::new(self.root, request.owner.session, request.acquisition_id)?;
-        if let Some(slot_keys) = &slot_keys {
-            reads = slot_keys.add_to(reads);
-        }
-        let mut found = reads.run(self.primitives, freshness).await?;
+        let mut found = slot_keys.add_to(reads).run(self.primitives, freshness).await?;
 
         // The results have the order of the reads.
         let mut owner_has_keys = false;
@@ -210,7 +206,7 @@ impl<P: Primitives> Call<'_, P> {
             }
         }
 
-        let slot = slot_keys.map(|keys| keys.take(&mut found)).transpose()?;
+        let slot = slot_keys.take(&mut found)?;
         Ok(Snapshot { locks, owner_has_keys, slot, revision: found.revision })
     }
 
@@ -228,9 +224,7 @@ impl<P: Primitives> Call<'_, P> {
             }
         }
 
-        if let Some(slot) = &snapshot.slot {
-            slot.consume(&mut step);
-        }
+        snapshot.slot.consume(&mut step);
         step
     }
 
@@ -265,7 +259,11 @@ impl<P: Primitives> Call<'_, P> {
             let is_being_revoked =
                 barrier.run(primitives, Freshness::AtLeast(revision)).await?.take_one().is_some();
             if is_being_revoked {
-                return Err(identity_conflict(request).into());
+                let text = format!(
+                    "the grant of lock {:?} to owner {:?} was revoked; stop its work and release it first",
+                    spec.name, request.owner.id
+                );
+                return Err(Refusal::new(Reason::IdentityConflict, text).into());
             }
             run_due_transitions(primitives, root, &spec.name, request.unix_ms).await?;
         }
@@ -338,7 +336,7 @@ impl<P: Primitives> Call<'_, P> {
         request: &LockRequest,
         snapshot: &Snapshot,
     ) -> Result<Attempt<Acquired>, Error> {
-        debug_assert!(snapshot.slot.as_ref().is_none_or(|slot| slot.check_unused().is_ok()));
+        debug_assert!(snapshot.slot.check_unused().is_ok());
         let template = holding_template(request, snapshot);
         let label_bytes: usize = request.labels.iter().map(|(name, value)| name.len() + value.len()).sum();
         self.primitives.check_space((template.encoded_len() + label_bytes) * request.locks.len()).await?;
@@ -436,7 +434,7 @@ impl<P: Primitives> Call<'_, P> {
         snapshot: &Snapshot,
         urgency: Urgency,
     ) -> Result<Attempt<Acquired>, Error> {
-        debug_assert!(snapshot.slot.as_ref().is_none_or(|slot| slot.check_unused().is_ok()));
+        debug_assert!(snapshot.slot.check_unused().is_ok());
         let owner = &request.owner;
         // The read revision becomes the position, so the queue is ordered by arrival.
         let first = &snapshot.locks[0].stored;

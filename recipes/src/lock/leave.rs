@@ -2,21 +2,22 @@
 //! in the same revision.
 
 use tenure_proto::etcdserverpb::RangeRequest;
-use tenure_proto::tenure::v1::{LockHolding, LockMode, LockQueued, LockSpec};
+use tenure_proto::mvccpb::KeyValue;
+use tenure_proto::tenure::v1::{LockHolder, LockHolding, LockMode, LockQueued, LockSpec};
 
 use super::claim::{Claim, QueuePlace, grant_messages, queue_entry, read_claim};
 use super::keys::{Keys, ORIGINAL, Owner, Part, UPGRADED, part};
 use super::plan::{Grant, Plan};
 use super::records::{QueueEntry, StoredRecord};
 use super::wait::Waited;
-use super::{ATTEMPTS_MAX, contention_error, reconcile};
+use super::{ATTEMPTS_MAX, contention_error, reconcile, reconcile_after};
 use crate::check;
 use crate::key::Root;
 use crate::primitives::{Failure, Primitives};
 use crate::reads::{Freshness, Reads, decode};
 use crate::refusal::Error;
 use crate::step::{Step, TxnOutcome};
-use crate::tracking;
+use crate::tracking::{self, revocation};
 
 /// Releases the grant with this token and no other. Returns the revision, or `None` if the grant
 /// had already ended. `owner` must match the holder, and saves a search if it is complete.
@@ -169,6 +170,9 @@ impl<P: Primitives> Call<'_, P> {
                     freshness = Freshness::Linearizable;
                     continue;
                 }
+                if self.acquisition_id == 0 {
+                    Box::pin(self.acknowledge()).await?;
+                }
                 // If a response was lost, that transaction most likely ended the grant.
                 return Ok(maybe_committed.then_some(revision));
             };
@@ -191,6 +195,22 @@ impl<P: Primitives> Call<'_, P> {
             freshness = Freshness::Linearizable;
         }
         Err(contention_error(self.name).into())
+    }
+
+    /// Acknowledges the revocation of the grant, if it has no acquisition id.
+    async fn acknowledge(&self) -> Result<(), Failure> {
+        let Call { primitives, root, name, token, owner, unix_ms, .. } = *self;
+        let barrier = find_barrier(primitives, &self.keys(), token, owner).await?;
+        let holder: Option<LockHolder> = barrier.as_ref().map(decode).transpose()?;
+        let holder = holder.map(|holder| Owner { session: holder.session_id, id: holder.owner_id });
+
+        // With `skip_delay`, there is no barrier, and only the caller can name the owner.
+        let Some(owner) = holder.as_ref().or(owner) else { return Ok(()) };
+        let record = revocation::key(root, owner.session, 0, name, Some(&owner.id));
+        if revocation::acknowledge(primitives, record, token).await? {
+            reconcile_after(primitives, root, name, &[self.keys().revoked(owner)], unix_ms).await?;
+        }
+        Ok(())
     }
 
     /// Builds the transaction that releases `held` and promotes waiters. Also returns whether the
@@ -381,4 +401,28 @@ pub(super) async fn remove_waiter<P: Primitives>(
         Ok(TxnOutcome::Conflict | TxnOutcome::Unknown) | Err(Failure::LeaseUnknown) => Ok(false),
         Err(failure) => Err(failure),
     }
+}
+
+/// Returns the barrier of the revoked grant with this token, from this member's state.
+pub(super) async fn find_barrier<P: Primitives>(
+    primitives: &P,
+    keys: &Keys<'_>,
+    token: i64,
+    owner: Option<&Owner>,
+) -> Result<Option<KeyValue>, Failure> {
+    let reads = match owner.filter(|owner| owner.is_complete()) {
+        Some(owner) => Reads::default().key(keys.revoked(owner)),
+        None => Reads::default().full_range(keys.all_revoked()),
+    };
+
+    let mut found = reads.run(primitives, Freshness::Serializable).await?;
+    for kv in found.take() {
+        let holder: LockHolder = decode(&kv)?;
+        if holder.token == token
+            && owner.is_none_or(|owner| owner.matches(holder.session_id, &holder.owner_id))
+        {
+            return Ok(Some(kv));
+        }
+    }
+    Ok(None)
 }

@@ -239,7 +239,7 @@ async fn longest_delay_s<P: Primitives>(
 /// Adds a lock delay of `delay_s` to the plan, unless a longer delay is in progress.
 /// `record_revision` is the modification revision of the lock's record, and makes the lease id
 /// unique to this delay. Grants that lease at once, even if the plan is never committed.
-pub(super) async fn begin_delay<P: Primitives>(
+async fn begin_delay<P: Primitives>(
     primitives: &P,
     plan: &mut Plan<'_, P>,
     name: &str,

@@ -1,4 +1,4 @@
-//! Ends a grant against its holder's will. A tracked holder stays counted in the lock's record, with
+//! Ends a grant against its holder's will. The holder stays counted in the lock's record, with
 //! a barrier key in place of its holder key. Once the barrier is gone, `reconcile` finds the holder
 //! lost and proceeds as after an expiry.
 
@@ -8,15 +8,14 @@ use tenure_proto::tenure::v1::{Ended, LockBroken, LockHolder, Revocation, Revoca
 
 use super::inspect::describe_holder;
 use super::keys::{Keys, Owner};
-use super::leave::find_by_token;
+use super::leave::{find_barrier, find_by_token};
 use super::plan::{Grant, Plan};
-use super::reconcile::begin_delay;
 use super::records::StoredRecord;
 use super::{ATTEMPTS_MAX, contention_error, reconcile};
 use crate::check;
 use crate::key::Root;
 use crate::primitives::{Failure, NO_LEASE, Primitives};
-use crate::reads::{Freshness, Reads, decode};
+use crate::reads::{Freshness, decode};
 use crate::refusal::Error;
 use crate::step::TxnOutcome;
 use crate::tracking::revocation;
@@ -129,7 +128,7 @@ impl<P: Primitives> Call<'_, P> {
 
             let grant = find_by_token(primitives, root, name, token, owner, freshness).await?;
             if let Some(grant) = &grant {
-                self.plan_revocation(&mut plan, grant, record_revision).await?;
+                self.plan_revocation(&mut plan, grant);
             } else {
                 // The grant has ended, but an earlier revocation may still block successors.
                 let Some(barrier) = find_barrier(primitives, &keys, token, owner).await? else {
@@ -166,25 +165,18 @@ impl<P: Primitives> Call<'_, P> {
         Err(contention_error(name))
     }
 
-    /// Starts the revocation timers after a tracked grant was revoked, unless the caller does.
+    /// Starts the revocation timers after a grant was revoked, unless the caller does.
     async fn start_timers(&self, grant: &Grant) -> Result<(), Failure> {
-        let is_tracked = grant.holding.acquisition_id != 0;
-        if self.starts_timers && is_tracked {
+        if self.starts_timers {
             let ids = [grant.holding.acquisition_id].into();
             revocation::start_timers_of(self.primitives, self.root, grant.owner.session, Some(&ids)).await?;
         }
         Ok(())
     }
 
-    /// Plans the end of a grant. `record_revision` is the revision of the lock's record. An
-    /// untracked grant's lock delay gets its lease at once, before the plan is committed.
-    async fn plan_revocation(
-        &self,
-        plan: &mut Plan<'_, P>,
-        grant: &Grant,
-        record_revision: i64,
-    ) -> Result<(), Failure> {
-        let Call { primitives, root, name, token, cause, .. } = *self;
+    /// Plans the end of a grant.
+    fn plan_revocation(&self, plan: &mut Plan<'_, P>, grant: &Grant) {
+        let Call { root, name, token, cause, .. } = *self;
         let BreakRequest { reason, by, skip_delay, unix_ms } = self.request.clone();
         let Grant { owner, holding, .. } = grant;
         let keys = Keys::new(root, name);
@@ -192,15 +184,6 @@ impl<P: Primitives> Call<'_, P> {
         if cause == Cause::Broken {
             let broken = LockBroken { token, reason: reason.clone(), by: by.clone(), unix_ms };
             plan.step().put(keys.broken(owner), &broken, owner.session);
-        }
-
-        // An untracked holder cannot acknowledge, so successors wait only for the lock delay.
-        if holding.acquisition_id == 0 {
-            plan.release(name, grant);
-            if holding.delay_s > 0 && !skip_delay {
-                begin_delay(primitives, plan, name, &keys, holding.delay_s, record_revision).await?;
-            }
-            return Ok(());
         }
 
         let mut record = RevocationRecord {
@@ -223,8 +206,7 @@ impl<P: Primitives> Call<'_, P> {
             );
             record.barrier = keys.revoked(owner).into();
         }
-        revocation::begin(plan.step(), root, &record);
-        Ok(())
+        revocation::begin(plan.step(), root, &record, Some(&owner.id));
     }
 
     /// Plans the removal of a revoked holder without a lock delay.
@@ -243,28 +225,4 @@ impl<P: Primitives> Call<'_, P> {
         plan.remove_holder(self.name, &owner, holder.mode(), holder.permits);
         Ok(())
     }
-}
-
-/// Returns the barrier of the revoked grant with this token, from this member's state.
-async fn find_barrier<P: Primitives>(
-    primitives: &P,
-    keys: &Keys<'_>,
-    token: i64,
-    owner: Option<&Owner>,
-) -> Result<Option<KeyValue>, Failure> {
-    let reads = match owner.filter(|owner| owner.is_complete()) {
-        Some(owner) => Reads::default().key(keys.revoked(owner)),
-        None => Reads::default().full_range(keys.all_revoked()),
-    };
-
-    let mut found = reads.run(primitives, Freshness::Serializable).await?;
-    for kv in found.take() {
-        let holder: LockHolder = decode(&kv)?;
-        if holder.token == token
-            && owner.is_none_or(|owner| owner.matches(holder.session_id, &holder.owner_id))
-        {
-            return Ok(Some(kv));
-        }
-    }
-    Ok(None)
 }

@@ -78,7 +78,7 @@ impl Elections {
         self.by_name.iter().flat_map(move |(name, election)| {
             let (vacant, degraded) = match election.running_term() {
                 Some(term) => (
-                    unready_leader(name, term, now_unix_ms).or_else(|| stopped_leader(name, term)),
+                    unready_leader(name, term, now_unix_ms).or_else(|| overdue_stop(name, term, now_unix_ms)),
                     election.degradation(name),
                 ),
                 None => {
@@ -261,11 +261,14 @@ fn unready_leader(name: &str, term: &ElectionTerm, now_unix_ms: i64) -> Option<P
     is_long_ago(since_unix_ms, now_unix_ms).then(|| problem.with_remedy(REPLACE_LEADER))
 }
 
-fn stopped_leader(name: &str, term: &ElectionTerm) -> Option<Problem> {
-    let id = &term.leader.as_ref().filter(|_| term.stopping)?.id;
-    let predicate =
-        format!("may have no working leader: {id} has told its work to stop, but has not resigned");
-    Some(Problem::new(Code::ElectionVacant, name, predicate).with_remedy(END_TERM))
+fn overdue_stop(name: &str, term: &ElectionTerm, now_unix_ms: i64) -> Option<Problem> {
+    // A member of 0.7.0 stores no time, and marks only stops that are overdue.
+    let since_unix_ms = term.stopping_unix_ms;
+    let is_overdue = term.stopping && (since_unix_ms == 0 || is_long_ago(since_unix_ms, now_unix_ms));
+
+    let id = &term.leader.as_ref().filter(|_| is_overdue)?.id;
+    let predicate = format!("may have no working leader: {id} was asked to stop, but has not resigned");
+    Some(Problem::new(Code::ElectionVacant, name, predicate).since(since_unix_ms).with_remedy(END_TERM))
 }
 
 fn is_long_ago(unix_ms: i64, now_unix_ms: i64) -> bool {

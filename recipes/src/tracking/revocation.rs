@@ -1,4 +1,4 @@
-//! Revocations of tracked grants. Each has a record below its session's id and, unless the operator
+//! Revocations of grants. Each has a record below its session's id and, unless the operator
 //! skipped the wait, a barrier key that blocks successors. Both disappear together: when the holder
 //! acknowledges, or when its deadline has certainly passed.
 
@@ -9,6 +9,7 @@ use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::RevocationRecord;
 
 use crate::key::{Root, hexadecimal};
+use crate::planted::{self, Bug};
 use crate::primitives::{Failure, NO_LEASE, Primitives, grant_timer_lease};
 use crate::reads::{Freshness, Reads, decode};
 use crate::step::{Step, TxnOutcome};
@@ -82,16 +83,67 @@ impl Pending {
 }
 
 /// Adds the revocation record and a notice for the holder to `step`. The caller must write the
-/// barrier key without a lease, and call [`start_timers`] after the commit.
-pub(crate) fn begin(step: &mut Step, root: &Root, record: &RevocationRecord) {
-    debug_assert_ne!(record.acquisition_id, 0, "only tracked grants have a record");
+/// barrier key without a lease, and call [`start_timers`] after the commit. `owner` is as in [`key`].
+pub(crate) fn begin(step: &mut Step, root: &Root, record: &RevocationRecord, owner: Option<&str>) {
     let name = record.revocation.as_ref().map_or("", |revocation| &revocation.name);
-    step.put(key(root, record.session, record.acquisition_id, name), record, NO_LEASE);
+    step.put(key(root, record.session, record.acquisition_id, name, owner), record, NO_LEASE);
     super::notify(step, root, record.session);
 }
 
-pub(crate) fn key(root: &Root, session: i64, acquisition_id: i64, name: &str) -> Vec<u8> {
-    root.key(&[KIND, &hexadecimal(session), &hexadecimal(acquisition_id), name])
+/// Returns the key of a record. `owner` is a lock holder's id, which tells apart the grants that have
+/// no acquisition id.
+pub(crate) fn key(
+    root: &Root,
+    session: i64,
+    acquisition_id: i64,
+    name: &str,
+    owner: Option<&str>,
+) -> Vec<u8> {
+    let (session, id) = (hexadecimal(session), hexadecimal(acquisition_id));
+    let mut segments = vec![KIND, &session, &id, name];
+    segments.extend(owner.filter(|_| acquisition_id == 0));
+    root.key(&segments)
+}
+
+/// Acknowledges the revocation of a grant without an acquisition id, if the record at `key` has this
+/// token. Returns whether it has; the caller must then run the transitions that are due.
+pub(crate) async fn acknowledge<P: Primitives>(
+    primitives: &P,
+    key: Vec<u8>,
+    token: i64,
+) -> Result<bool, Failure> {
+    let has_token =
+        |pending: &Pending| pending.record.revocation.as_ref().is_some_and(|one| one.token == token);
+
+    // The start of the timer changes the record, so read until it is gone.
+    for attempt in 0..ATTEMPTS_MAX {
+        let mut found = Reads::default().key(key.clone()).run(primitives, Freshness::Linearizable).await?;
+        let Some(pending) = found.take_one().map(Pending::decode).transpose()?.filter(has_token) else {
+            return Ok(attempt > 0);
+        };
+
+        let mut step = Step::default();
+        pending.remove(&mut step);
+        step.run(primitives).await?;
+    }
+    Err(Failure::contended(format!("too many concurrent changes to the revocation of token {token}; retry")))
+}
+
+/// Returns whether a session has a revocation of which a renewal cannot tell: any if the renewal has
+/// no report, and otherwise one of a grant without an acquisition id.
+pub async fn is_untold<P: Primitives>(
+    primitives: &P,
+    root: &Root,
+    session: i64,
+    has_report: bool,
+) -> Result<bool, Failure> {
+    let range = if has_report { range_of(root, session, 0) } else { range(root, session) };
+    let found = Reads::default().count(range).run(primitives, Freshness::Linearizable).await?;
+    Ok(found.counts.iter().any(|count| *count > 0) && !planted::is(Bug::SilentRenewal))
+}
+
+fn range_of(root: &Root, session: i64, acquisition_id: i64) -> (Vec<u8>, Vec<u8>) {
+    root.below(&[KIND, &hexadecimal(session), &hexadecimal(acquisition_id)])
 }
 
 /// Returns the key range of a session's records.
@@ -117,7 +169,7 @@ pub(crate) async fn pending_of<P: Primitives>(
     session: i64,
     ids: Option<&BTreeSet<i64>>,
 ) -> Result<Vec<Pending>, Failure> {
-    let range_of = |id: &i64| root.below(&[KIND, &hexadecimal(session), &hexadecimal(*id)]);
+    let range_of = |id: &i64| range_of(root, session, *id);
     let ranges = ids.map_or_else(|| vec![range(root, session)], |ids| ids.iter().map(range_of).collect());
 
     let mut records = Vec::new();

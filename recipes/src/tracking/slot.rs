@@ -23,31 +23,26 @@ const RESERVED_SLOTS: i64 = 256;
 pub struct SlotKeys {
     session: i64,
     id: i64,
-    slot: Bytes,
+    /// `None` for an acquisition without an id, which needs only that the session is not ending.
+    slot: Option<Bytes>,
     session_end: Bytes,
 }
 
 impl SlotKeys {
-    /// Returns `None` for id 0, the id of untracked acquisitions.
-    pub fn new(root: &Root, session: i64, id: i64) -> Result<Option<SlotKeys>, Refusal> {
-        if id == 0 {
-            return Ok(None);
-        }
-
-        check_id(id)?;
-        let session_end = session::ended_key(root, session).into();
-        Ok(Some(SlotKeys { session, id, slot: key(root, session, id).into(), session_end }))
+    pub fn new(root: &Root, session: i64, id: i64) -> Result<SlotKeys, Refusal> {
+        let slot = (id != 0).then(|| check_id(id).map(|()| key(root, session, id).into())).transpose()?;
+        Ok(SlotKeys { session, id, slot, session_end: session::ended_key(root, session).into() })
     }
 
     /// Adds the keys to a larger read.
     pub fn add_to(&self, reads: Reads) -> Reads {
-        reads.key(self.slot.clone()).key(self.session_end.clone())
+        self.slot.iter().cloned().fold(reads, Reads::key).key(self.session_end.clone())
     }
 
     /// Takes the results of [`SlotKeys::add_to`], which must be the next ones in `found`.
     pub fn take(self, found: &mut ReadResults) -> Result<Slot, Failure> {
         // A slot without a key has never been used.
-        let slot_kv = found.take_one();
+        let slot_kv = self.slot.as_ref().and_then(|_| found.take_one());
         let greatest_used: i64 = slot_kv.as_ref().map(decode).transpose()?.unwrap_or(0);
         let mod_revision = slot_kv.map_or(0, |kv| kv.mod_revision);
 
@@ -67,17 +62,16 @@ pub struct Slot {
 
 impl Slot {
     /// Reads the slot of an acquisition id. A slot stores the greatest id used in it so far.
-    /// Returns `None` for id 0, the id of untracked acquisitions.
     pub async fn read<P: Primitives>(
         primitives: &P,
         root: &Root,
         session: i64,
         id: i64,
         freshness: Freshness,
-    ) -> Result<Option<Slot>, Error> {
-        let Some(keys) = SlotKeys::new(root, session, id)? else { return Ok(None) };
+    ) -> Result<Slot, Error> {
+        let keys = SlotKeys::new(root, session, id)?;
         let mut found = keys.add_to(Reads::default()).run(primitives, freshness).await?;
-        Ok(Some(keys.take(&mut found)?))
+        Ok(keys.take(&mut found)?)
     }
 
     /// Fails if the acquisition id has been used or the session is ending. Both conditions are
@@ -86,7 +80,7 @@ impl Slot {
         if self.session_ending {
             return Err(Refusal::session_gone(self.keys.session));
         }
-        if self.keys.id <= self.greatest_used {
+        if self.keys.slot.is_some() && self.keys.id <= self.greatest_used {
             return Err(Refusal::acquisition_ended());
         }
         Ok(())
@@ -97,8 +91,10 @@ impl Slot {
     pub fn consume(&self, step: &mut Step) {
         let SlotKeys { session, id, slot, session_end } = &self.keys;
         step.require_absent(session_end.clone());
-        step.require_unchanged(slot.clone(), self.mod_revision);
-        step.put(slot.clone(), id, if planted::is(Bug::LeakedSlot) { 0 } else { *session });
+        if let Some(slot) = slot {
+            step.require_unchanged(slot.clone(), self.mod_revision);
+            step.put(slot.clone(), id, if planted::is(Bug::LeakedSlot) { 0 } else { *session });
+        }
     }
 }
 
@@ -116,8 +112,9 @@ pub async fn retire<P: Primitives>(primitives: &P, root: &Root, session: i64, id
     let mut freshness = Freshness::Serializable;
     for _ in 0..ATTEMPTS_MAX {
         let slot = Slot::read(primitives, root, session, id, freshness).await?;
-        // Nothing is left to do if the id is untracked or used, or the session is ending.
-        let Some(slot) = slot.filter(|slot| slot.check_unused().is_ok()) else { return Ok(()) };
+        if slot.check_unused().is_err() {
+            return Ok(());
+        }
 
         // Unused ids must not let a full store grow without bound. It refuses a delayed request
         // anyway, and one that arrives after the alarm shows up in the session's reports.

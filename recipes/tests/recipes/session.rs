@@ -154,7 +154,9 @@ fn kill_reason_is_readable_when_keys_are_deleted() {
         let client = store.clone();
         let record =
             Ended { session: 11, reason: "host is dead".into(), by: "ops".into(), ..Ended::default() };
-        let killed = run(async move { session::kill(&client, &Root::server(), 99, &record).await });
+        let killed = run(async move {
+            tenure_recipes::acquisitions::kill(&client, &Root::server(), 99, &record).await
+        });
         assert_eq!(killed, Ok(true));
 
         tasks.settle();
@@ -174,7 +176,7 @@ fn session_keeps_first_end_reason_until_record_expires() {
         let root = Root::server();
         let closed = session::close(&client, &root, 98, 11, 7).await;
         let record = Ended { session: 11, reason: "too late".into(), ..Ended::default() };
-        (closed, session::kill(&client, &root, 99, &record).await)
+        (closed, tenure_recipes::acquisitions::kill(&client, &root, 99, &record).await)
     });
     assert_eq!((closed, killed), (Ok(true), Ok(false)));
 

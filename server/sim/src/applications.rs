@@ -14,6 +14,7 @@ mod process;
 mod record;
 mod replacement;
 mod replicas;
+mod scripts;
 mod work;
 
 use std::sync::Arc;
@@ -164,6 +165,9 @@ async fn run_application(context: Context) {
         tasks.spawn(instances::resolve(context.clone()));
     }
     tasks.spawn(jobs::run(context.clone()));
+    if context.index.is_multiple_of(2) {
+        tasks.spawn(scripts::run(context.clone()));
+    }
 
     context.stop.notified().await;
     // If this fails, the sessions and instances expire.

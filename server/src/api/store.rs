@@ -6,11 +6,12 @@ use std::sync::Arc;
 use tenure_proto::etcdserverpb::{Compare, RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{Author, Claims, Command};
-use tenure_proto::tenure::v1::{LastChangesResponse, ListHistoryRequest, ListHistoryResponse};
+use tenure_proto::tenure::v1::{Ended, LastChangesResponse, ListHistoryRequest, ListHistoryResponse};
 use tenure_recipes::registry::Registry;
-use tenure_state::{LeaseId, Machine, Response, Revision};
+use tenure_state::{Access, LeaseId, Machine, Refusal, Response, Revision};
 use tonic::{Code, Status};
 
+use super::completion::kill_session;
 use super::pipeline::authentication;
 use super::{claims, status};
 use crate::budget::{Budget, Refused, Reservation};
@@ -87,13 +88,13 @@ impl ClientStore {
         author: &Author,
         ids: &[LeaseId],
         has_legacy_auth: bool,
-    ) -> Result<&Leases, Error> {
+    ) -> Result<(&LocalStore, &Leases), Error> {
         match self.0.store.authorize_renewal(author, ids).await {
             // A refusal follows a catch-up with the leader, so the leases' keys are current.
             Err(Error::Refused(_)) if has_legacy_auth && self.0.store.is_legacy_renewal(author, ids) => {}
             result => result?,
         }
-        Ok(&self.0.leases)
+        Ok((&self.0.store, &self.0.leases))
     }
 
     /// Returns the registry on a store that was opened for a caller.
@@ -198,13 +199,23 @@ impl ClientStore {
         }
     }
 
-    pub async fn revoke_lease(&self, author: Author, id: LeaseId) -> Result<Revision, Error> {
-        self.0
-            .store
-            .authorizer()
-            .check(&author, |access, machine| access.check_lease_id(id, machine.leases()))
-            .await?;
-        self.0.leases.revoke(Some(author), id).await
+    /// Revokes a plain lease, or kills a session, whose successors must wait for its owner.
+    pub async fn revoke_lease(&self, author: Author, id: LeaseId) -> Result<Revision, Status> {
+        let store = &self.0.store;
+        let may_revoke = |access: Access<'_>, machine: &Machine| access.check_lease_id(id, machine.leases());
+        let is_session = store.is_session(id).await.map_err(status::from_error)?;
+        store.authorizer().check(&author, may_revoke).await.map_err(status::from_error)?;
+        if !is_session {
+            return self.0.leases.revoke(Some(author), id).await.map_err(status::from_error);
+        }
+
+        let store = self.open(&author, claims::with_session(Claims::default(), id.0)).await?;
+        let reason = "its lease was revoked".to_owned();
+        let end = Ended { session: id.0, reason, unix_ms: self.unix_ms(), ..Ended::default() };
+        match kill_session(store, end).await? {
+            true => Ok(self.revision()),
+            false => Err(status::from_error(Error::Refused(Refusal::LeaseNotFound))),
+        }
     }
 
     pub async fn time_to_live(

@@ -1,11 +1,14 @@
 //! Authorizes renewals, by whichever call they arrive. A session outlasts the loss of a permission,
-//! so its renewal also starts the removal of what its owner may no longer hold.
+//! so its renewal also starts the removal of what its owner may no longer hold. A renewal that cannot
+//! tell the owner of a revocation ends the session.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
 
 use tenure_proto::internal::Author;
-use tenure_recipes::{Root, acquisitions};
+use tenure_proto::tenure::v1::{Ended, ended};
+use tenure_recipes::tracking::{self, revocation};
+use tenure_recipes::{Failure, Root, acquisitions};
 use tenure_state::{Access, Lease, LeaseId, Machine};
 
 use super::error::Error;
@@ -15,7 +18,9 @@ use crate::runtime::offload::{self, Lane};
 /// Maximum number of keys that one renewal has removed. Later renewals continue.
 const FORFEITED_KEYS_MAX: usize = 4_096;
 
-/// The leases whose forfeited keys this member is removing, by one task each.
+const UNTOLD: &str = "one of its grants was revoked, which its renewals could not report";
+
+/// The leases that this member is killing, or whose forfeited keys it is removing, by one task each.
 #[derive(Default)]
 pub(super) struct Forfeitures(Mutex<BTreeSet<LeaseId>>);
 
@@ -54,6 +59,65 @@ impl LocalStore {
         let machine = self.node.view.machine();
         let has_login = machine.access(Some(author)).and_then(Access::require_user).is_ok();
         !has_login && !leases.iter().filter_map(|id| machine.leases().get(*id)).any(Lease::is_internal)
+    }
+
+    /// Kills those of the sessions that have a revocation of which their renewal cannot tell, and returns
+    /// their ends. Call this after the renewal, and let it fail for them. `reports` is the store of the
+    /// renewal's reports, if it has any.
+    pub async fn kill_untold(
+        &self,
+        renewed: impl Iterator<Item = LeaseId>,
+        reports: Option<&LocalStore>,
+    ) -> Result<BTreeMap<LeaseId, Ended>, Failure> {
+        let sessions: Vec<LeaseId> = renewed.collect();
+        let store = match reports {
+            _ if sessions.is_empty() => return Ok(BTreeMap::new()),
+            Some(store) => store.clone(),
+            None => self.for_reports(&sessions, 1).await?,
+        };
+
+        let root = Root::server();
+        let mut ends = BTreeMap::new();
+        for session in sessions {
+            // Every revocation writes a notice, whose key is in memory.
+            let has_notice =
+                !self.keys_of_lease(session.0, &tracking::notice_key(&root, session.0)).is_empty();
+            if has_notice && revocation::is_untold(&store, &root, session.0, reports.is_some()).await? {
+                ends.insert(session, self.spawn_kill(session));
+            }
+        }
+        Ok(ends)
+    }
+
+    /// Returns whether this member knows of Tenure's own keys on a lease.
+    pub fn is_internal(&self, lease: LeaseId) -> bool {
+        self.node.view.machine().leases().get(lease).is_some_and(Lease::is_internal)
+    }
+
+    /// Kills a session in the background, so that other renewals do not wait for the writes. After a
+    /// failure, the next renewal tries again.
+    fn spawn_kill(&self, session: LeaseId) -> Ended {
+        let how = ended::How::Killed.into();
+        let end = Ended {
+            session: session.0,
+            how,
+            reason: UNTOLD.into(),
+            unix_ms: self.unix_ms(),
+            ..Ended::default()
+        };
+
+        if self.node.forfeitures.begin(session) {
+            let (store, end) = (self.as_system(), end.clone());
+            tokio::spawn(offload::run(Lane::Bulk, async move {
+                if let Err(error) =
+                    acquisitions::kill(&store, &Root::server(), store.next_lease_id(), &end).await
+                {
+                    tracing::debug!(%error, session = session.0, "cannot kill a session with a revoked grant");
+                }
+                store.node.forfeitures.end(session);
+            }));
+        }
+        end
     }
 
     /// Starts a task if the lease has forfeited keys and no task yet.

@@ -13,6 +13,7 @@ use tenure_recipes::tracking::revocation;
 use tenure_recipes::{Failure, Primitives, Root, session};
 use tenure_state::{Key, Lease, LeaseId, Revision};
 
+use super::error::Error;
 use super::primitives::LocalStore;
 use super::reconciler::{self, Recipe};
 use crate::raft::Unavailable;
@@ -108,6 +109,20 @@ impl LocalStore {
     pub fn keys_of_lease(&self, lease: i64, prefix: &[u8]) -> Vec<Key> {
         let machine = self.node.view.machine();
         machine.leases().get(LeaseId(lease)).map_or_else(Vec::new, |lease| keys_below(lease, prefix))
+    }
+
+    /// Returns whether a lease was opened as a session.
+    pub async fn is_session(&self, lease: LeaseId) -> Result<bool, Error> {
+        let read = || {
+            let machine = self.node.view.machine();
+            machine.leases().get(lease).filter(|lease| !lease.keys.is_empty()).map(Lease::is_session)
+        };
+
+        // A session's first key is its record, which this member may not have applied yet.
+        if read().is_none() {
+            self.authorizer().catch_up().await?;
+        }
+        Ok(read() == Some(true))
     }
 
     /// Reads the keys that `select` chooses from a lease, and returns them with their revision.

@@ -10,7 +10,8 @@ const LIST: &str = "/v1/history/list";
 
 /// Acquires a lock in a new session, and returns the request that releases it.
 fn hold(caller: &Caller, name: &str, slot: i64) -> Value {
-    let session = caller.open_session();
+    // Revoking a plain lease stands for an expiry.
+    let session = caller.call("/v3/lease/grant", &json!({"TTL": 600}))["ID"].take();
     let mut request = acquire(&json!([{"name": name}]), &session, slot);
     request["labels"] = json!({"host": "h", "pid": "7", "command": "secret"});
     let token = caller.call("/v1/locks/acquire", &request)["grants"][0]["token"].take();

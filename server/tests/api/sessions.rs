@@ -11,7 +11,8 @@ use tenure_harness::{Cluster, Server};
 use tenure_proto::etcdserverpb::request_op::Request as Operation;
 use tenure_proto::etcdserverpb::response_op::Response as Outcome;
 use tenure_proto::etcdserverpb::{
-    DeleteRangeRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp, StatusRequest, TxnRequest,
+    DeleteRangeRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp,
+    StatusRequest, TxnRequest,
 };
 use tenure_proto::tenure::v1::{election_term::End, ended::How, *};
 use tenure_recipes::guard;
@@ -174,7 +175,7 @@ async fn renewal_of_ended_session_reports_the_reason() {
         (beats[0].ttl, first.how(), &*first.reason, &*first.by),
         (0, How::Killed, "host is dead", "ops")
     );
-    assert_eq!((beats[1].ttl, second.how()), (0, How::Expired));
+    assert_eq!((beats[1].ttl, second.how()), (0, How::Killed));
 }
 
 /// Tests all effects of killing a session. A client that follows the lock learns why the holder
@@ -221,6 +222,9 @@ async fn killing_session_notifies_holder_and_grants_next_waiter() {
     assert_eq!((ended.how(), &*ended.reason, &*ended.by), (lock_event::End::Killed, "host is dead", "ops"));
     let error = client.kv.put(guarded(put("work"), &guard)).await.unwrap_err();
     assert_eq!(code_and_reason(&error), (Code::FailedPrecondition, "STALE_TOKEN".into()));
+
+    let release = ReleaseLockRequest { name: "jobs".into(), token: ended.token, ..Default::default() };
+    locks.release(release).await.unwrap();
 
     // Reads the keys directly, because a call to the lock service could itself trigger the grant.
     let waiter_key = format!("/_tenure/lock/jobs/holder/{waiter:016x}/cron");
@@ -413,5 +417,63 @@ async fn reserved_keys_are_read_only_for_clients() {
 
     // Any client may revoke a lease, which also deletes its reserved keys.
     client.lease.lease_revoke(LeaseRevokeRequest { id: session.id }).await.unwrap();
-    assert!(client.keys("\0", "\0").await.is_empty());
+    let ended = format!("/_tenure/ended/{:016x}", session.id);
+    assert_eq!(client.keys("\0", "\0").await, [ended]);
+}
+
+#[tokio::test]
+async fn renewal_that_cannot_report_a_revocation_ends_the_session() {
+    let server = Server::start();
+    let mut client = Client::connect(&server).await;
+    let mut locks = LocksClient::connect(server.endpoint()).await.unwrap();
+
+    for (name, acquisition_id) in [("beat", 0), ("beat", 1), ("report", 0), ("etcd", 1), ("open", 1)] {
+        let key = format!("{name}-{acquisition_id}");
+        let session_id = client.open(&key).await.id;
+        let locks_of_key = vec![LockSpec { name: key.clone(), ..LockSpec::default() }];
+        let acquire = AcquireLockRequest {
+            locks: locks_of_key,
+            session_id,
+            owner_id: "o".into(),
+            acquisition_id,
+            ..Default::default()
+        };
+        let token = locks.acquire(acquire).await.unwrap().into_inner().grants[0].token;
+
+        let mut renews = async || match name {
+            "etcd" => {
+                let request = futures::stream::iter([LeaseKeepAliveRequest { id: session_id }]);
+                let mut responses = client.lease.lease_keep_alive(request).await.unwrap().into_inner();
+                responses.message().await.unwrap().unwrap().ttl > 0
+            }
+            "open" => {
+                let request = OpenSessionRequest { ttl: 60, client_key: key.clone(), ..Default::default() };
+                client
+                    .sessions
+                    .open(request)
+                    .await
+                    .map_err(|error| assert_eq!(code_and_reason(&error).1, "SESSION_GONE"))
+                    .is_ok()
+            }
+            _ => {
+                let request =
+                    BeatRequest { sessions: vec![session_id], report: name == "report", known_revision: 0 };
+                client.sessions.beat(request).await.unwrap().into_inner().beats[0].ttl > 0
+            }
+        };
+        assert!(renews().await, "{key}");
+        locks.r#break(BreakLockRequest { name: key.clone(), token, ..Default::default() }).await.unwrap();
+        assert!(!renews().await, "{key}");
+
+        let follow = FollowSessionRequest { session: session_id };
+        let mut reports = client.sessions.follow(follow).await.unwrap().into_inner();
+        let ended = async {
+            loop {
+                if let Some(ended) = reports.message().await.unwrap().unwrap().ended {
+                    return ended;
+                }
+            }
+        };
+        assert_eq!(tokio::time::timeout(TIMEOUT, ended).await.unwrap().how(), How::Killed);
+    }
 }

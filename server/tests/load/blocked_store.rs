@@ -61,6 +61,7 @@ fn member_responds_while_any_file_operation_of_its_store_is_blocked() {
 struct Stage {
     cluster: Cluster,
     home: TempDir,
+    lease: Value,
     session: Value,
     token: Value,
 }
@@ -90,10 +91,11 @@ impl Stage {
             launch.extra_flags.push("--value-cache-bytes=0".to_owned());
         });
         cluster.start_all();
-        let mut stage = Stage { cluster, home, session: Value::Null, token: Value::Null };
+        let mut stage = Stage { cluster, home, lease: Value::Null, session: Value::Null, token: Value::Null };
 
         // The probes of `/livez` read this key.
         stage.call(0, "/v3/kv/put", &json!({"key": encode("health"), "value": encode("old")}));
+        stage.lease = stage.call(0, "/v3/lease/grant", &json!({"TTL": 300}))["ID"].take();
         stage.session = stage.call(0, "/v1/sessions/open", &json!({"ttl": 300}))["session"]["id"].take();
         let acquire = json!({"locks": [{"name": "job"}], "session_id": stage.session, "owner_id": "me", "acquisition_id": 1});
         stage.token = stage.call(0, "/v1/locks/acquire", &acquire)["grants"][0]["token"].take();
@@ -164,7 +166,7 @@ impl Stage {
 
     fn assert_responsive(&self, member: usize) {
         assert_eq!(get(self.port(member), "/livez").1, "ok\n");
-        let renewed = self.call(member, "/v3/lease/keepalive", &json!({"ID": self.session}));
+        let renewed = self.call(member, "/v3/lease/keepalive", &json!({"ID": self.lease}));
         assert_eq!(renewed["result"]["TTL"], "300", "{renewed}");
     }
 

@@ -168,14 +168,14 @@ fn transfer_warns_if_the_quorum_needs_the_leader() {
 }
 
 #[test]
-fn command_that_outlasts_its_transfer_is_a_problem() {
+fn command_that_outlasts_its_transfer_is_known_to_be_stopping() {
     let member = Single::start(&[]);
     let _hung = lead_until_told(&member, &[]);
     let next = stand(&member, "next", &[]);
     until("the target stands", || election(&member)["candidates"][0] == "next");
 
     fail_transfer(&member);
-    until("it is reported", || member.ok("why db").contains("hung has told its work to stop"));
+    until("the cluster has learnt of the request", || is_stopping(&member));
 
     next.signal(Signal::TERM);
     until("the target has left", || election(&member)["candidates"] == json!([]));
@@ -194,6 +194,10 @@ fn lead_until_told(member: &Single, flags: &[&str]) -> Running {
     leader
 }
 
+fn is_stopping(member: &Single) -> bool {
+    member.ok("why db").contains("It has been asked to stop")
+}
+
 /// Repeats a transfer, because a busy leader can miss a short one.
 fn fail_transfer(member: &Single) {
     until("the command was told to stop", || {
@@ -209,7 +213,7 @@ fn command_that_ignores_a_signal_is_a_problem_until_it_exits() {
     let hung = lead_until_told(&member, &[]);
 
     hung.signal(Signal::TERM);
-    let report = || member.ok("why db").contains("hung has told its work to stop").then_some(());
+    let report = || member.ok("why db").contains("hung was asked to stop").then_some(());
     tenure_harness::eventually("it is reported", Duration::from_secs(120), report);
 
     member.ok("put exit yes");
@@ -218,21 +222,16 @@ fn command_that_ignores_a_signal_is_a_problem_until_it_exits() {
 }
 
 #[test]
-fn checked_command_that_outlasts_its_transfer_is_a_problem_once_its_check_fails() {
+fn signalled_command_is_known_to_be_stopping_although_its_check_passes() {
     let member = Single::start(&[]);
     let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let value = server.local_addr().unwrap().to_string();
-    let _hung = lead_until_told(&member, &["--value", &value, "--check", "tcp", "--every", "1s"]);
+    let hung = lead_until_told(&member, &["--value", &value, "--check", "tcp", "--every", "1s"]);
     until("the check has passed", || election(&member)["term"]["value"] == value);
-    let _next = stand(&member, "next", &[]);
-    until("the target stands", || election(&member)["candidates"][0] == "next");
+    assert!(!is_stopping(&member));
 
-    let is_reported = || member.ok("why db").contains("hung has told its work to stop");
-    fail_transfer(&member);
-    assert!(!is_reported());
-
-    drop(server);
-    until("it is reported", is_reported);
+    hung.signal(Signal::TERM);
+    until("the cluster has learnt of the request", || is_stopping(&member));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -19,8 +19,12 @@ pub(crate) struct Status {
     pub upgrade_sent: bool,
     pub release_requested: Option<ReleaseRequested>,
     pub handover: Option<Handover>,
-    /// The holder has learnt that its session is closing, and so may return early.
-    pub has_seen_closing: bool,
+    /// The leader's code has waited for a handover, and so reacts to one itself.
+    pub hears_handovers: bool,
+    /// Why the leader's code must stop although its term is valid. Never cleared.
+    pub stop_request: Option<String>,
+    /// The leader's code is stopping for a reason of its own.
+    pub is_stopping: bool,
     /// The note of a term whose work has failed.
     pub failure: Option<String>,
     /// Never cleared.

@@ -69,22 +69,23 @@ impl Held {
     /// Returns an error if the grant has ended, or its holder is asked to stop. This is a cheap
     /// local check, so call it before each step that has effects outside this process.
     pub fn check(&self) -> Result<(), Error> {
+        self.check_open()?;
+        self.grant
+            .read(|status| status.stop_request.clone())
+            .map_or(Ok(()), |reason| Err(Error::Lost(reason)))
+    }
+
+    /// Returns an error if the grant has ended, or closing has asked its holder to stop.
+    fn check_open(&self) -> Result<(), Error> {
         self.check_valid()?;
         if self.identity.kind == Kind::Term && self.is_shutting_down() {
             return Err(self.session().core().error(Loss::Closed));
         }
-        self.session().check().inspect_err(|_| self.note_closing())
+        self.session().check()
     }
 
     fn is_shutting_down(&self) -> bool {
         self.session().client().lifecycle().is_shutting_down()
-    }
-
-    /// Records that the holder has been told to stop, if its session is closing.
-    pub(crate) fn note_closing(&self) {
-        if self.session().core().closing_since().is_some() {
-            self.grant.update(|status| status.has_seen_closing = true);
-        }
     }
 
     /// Returns an error if the grant has ended.
@@ -125,17 +126,16 @@ impl Held {
     /// Waits until the grant has ended or its holder is asked to stop, and returns the reason. Await
     /// it alongside the work.
     pub async fn lost(&self) -> Error {
-        let error = tokio::select! {
+        tokio::select! {
             biased;
             error = self.ended() => error,
+            reason = self.grant.wait_for(|status| status.stop_request.clone()) => Error::Lost(reason),
             loss = self.session().lost() => self.session().core().error(loss),
             // A term never ends by itself, so it gets no grace period.
             () = self.session().client().lifecycle().shutdown_begun(), if self.identity.kind == Kind::Term => {
                 self.session().core().error(Loss::Closed)
             }
-        };
-        self.note_closing();
-        error
+        }
     }
 
     /// Waits until the grant has ended, and returns the reason.
@@ -163,7 +163,7 @@ impl Held {
     /// the grant ended before `work` did. `work` no longer runs when this function returns.
     pub(crate) async fn run_guarded<A: Future>(&self, work: impl FnOnce() -> A) -> Result<A::Output, Error> {
         let _running = self.start_work();
-        self.check()?;
+        self.check_open()?;
         self.supervise(work).await
     }
 
@@ -186,12 +186,8 @@ impl Held {
             output = guarded => output,
         };
 
-        // Work that was asked to stop may have returned early. After `close` without a grace period,
-        // that holds only if it has seen the request.
-        self.check_valid()?;
-        if output.is_none() || self.is_shutting_down() || self.grant.read(|status| status.has_seen_closing) {
-            self.check()?;
-        }
+        // Work that was asked to stop may have returned early.
+        self.check_open()?;
         output.ok_or_else(|| Error::Lost("the grant's deadline has passed".into()))
     }
 

@@ -27,7 +27,7 @@ pub(crate) fn is_under_lock(client: &Client) -> bool {
 }
 
 /// Returns the handles of the [`enclosing`] grants.
-pub(crate) fn handles() -> Vec<Held> {
+fn handles() -> Vec<Held> {
     ENCLOSING.try_with(Vec::clone).unwrap_or_default()
 }
 

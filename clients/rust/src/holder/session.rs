@@ -79,8 +79,6 @@ pub(crate) struct SessionCore {
     pub client: Client,
     /// The server has no Sessions service.
     pub is_plain_lease: bool,
-    /// The server's wall clock in Unix milliseconds when it opened the session, and that moment here.
-    opened_at: Option<(i64, Moment)>,
     pub ledger: Mutex<Ledger>,
     /// The server's latest refusal of a renewal since the last confirmed one.
     pub refusal: Mutex<Option<String>>,
@@ -106,8 +104,6 @@ struct SessionLease {
     generation: Generation,
     /// The TTL started no earlier than this.
     sent: Moment,
-    /// The server's wall clock when it opened the session, if it reported that.
-    opened_unix_ms: Option<i64>,
     is_plain_lease: bool,
 }
 
@@ -147,14 +143,7 @@ impl SessionLease {
         }
 
         let session = opened.session.unwrap_or_default();
-        Ok(SessionLease {
-            id: session.id,
-            ttl_s: session.ttl,
-            generation,
-            sent,
-            opened_unix_ms: (session.opened_unix_ms > 0).then_some(session.opened_unix_ms),
-            is_plain_lease: false,
-        })
+        Ok(SessionLease { id: session.id, ttl_s: session.ttl, generation, sent, is_plain_lease: false })
     }
 
     /// Grants a plain etcd lease.
@@ -162,7 +151,7 @@ impl SessionLease {
         let sent = Moment::now();
         let generation = client.generation();
         let (id, ttl_s) = client.within(generation).leases().grant(ttl_s).await?;
-        Ok(SessionLease { id, ttl_s, generation, sent, opened_unix_ms: None, is_plain_lease: true })
+        Ok(SessionLease { id, ttl_s, generation, sent, is_plain_lease: true })
     }
 }
 
@@ -178,7 +167,7 @@ impl Session {
             return Err(Error::Closed);
         }
 
-        let SessionLease { id, ttl_s, generation, sent, opened_unix_ms, is_plain_lease } =
+        let SessionLease { id, ttl_s, generation, sent, is_plain_lease } =
             SessionLease::obtain(client, whole_seconds(ttl).max(1), labels).await?;
         let client = &client.without_deadline();
         client.pool().look_for_split();
@@ -188,7 +177,6 @@ impl Session {
             id,
             client: client.within(generation),
             is_plain_lease,
-            opened_at: opened_unix_ms.map(|unix_ms| (unix_ms, sent)),
             ledger: Mutex::new(Ledger::new(deadline)),
             refusal: Mutex::default(),
             needs_reports: Notify::new(),
@@ -218,13 +206,6 @@ impl Session {
         self.check().map(|()| client)
     }
 
-    /// Estimates the server's wall clock in Unix milliseconds. Returns `None` for a plain lease.
-    pub(crate) fn server_unix_ms(&self) -> Option<i64> {
-        let (unix_ms, moment) = self.core().opened_at?;
-        let elapsed_ms = i64::try_from(Moment::now().since(moment).as_millis()).ok()?;
-        Some(unix_ms.saturating_add(elapsed_ms))
-    }
-
     /// Returns the session's id. It is a lease id, so keys can be attached to it.
     pub fn id(&self) -> i64 {
         self.handle.core.id
@@ -239,9 +220,6 @@ impl Session {
     pub fn state(&self) -> State {
         match self.core().state() {
             State::Held | State::Doubtful if self.core().closing_since().is_some() => {
-                for held in nesting::handles() {
-                    held.note_closing();
-                }
                 State::Lost(Loss::Closed)
             }
             state => state,

@@ -11,24 +11,27 @@ use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::time::Duration;
 
 use futures::FutureExt;
-use tenure_grpc::tenure_v1::jobs_client::JobsClient;
-use tenure_proto::tenure::v1::{CheckJobRequest, JobTrigger};
+use tenure_proto::tenure::v1::check_job_response::Outcome;
+use tenure_proto::tenure::v1::{
+    CheckJobRequest, CheckJobResponse, InspectJobRequest, JobRun, JobTrigger, job_run,
+};
 pub use tenure_recipes::job::RunState;
-use tenure_recipes::job::{Record, Slot};
+use tonic::Code;
 
 pub use self::record::{INVALID_RUN, Run};
 pub use self::slot::{SLOT_IN_FUTURE, SLOT_IN_PAST, slot_at};
 pub use self::started::Started;
 use super::lock::Lock;
+use crate::api::stubs::jobs;
 use crate::connection::client::Retry;
-use crate::connection::clock::{unix_ms, whole_seconds};
+use crate::connection::clock::{seconds, unix_ms, whole_seconds};
 use crate::connection::error::Error;
 use crate::holder::held::Held;
 
 /// Shortest wait for the lock. Callers usually arrive in the same second, and the one that got the
 /// lock needs a moment to record its start. The others must then skip, not report a busy lock.
 const WAIT_MIN: Duration = Duration::from_secs(3);
-/// Time between a waiter's reads of the record. Even on a slow disk, a free lock is granted sooner.
+/// Time between a waiter's checks of its slot. Even on a slow disk, a free lock is granted sooner.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A job that starts at most once per slot. This is not "exactly once": if the process dies after
@@ -99,17 +102,20 @@ impl Lock {
 
     /// Returns the latest run of the job under this lock, or `None` if it has never run.
     pub async fn last_run(&self) -> Result<Option<Run>, Error> {
-        Ok(record::read(self.client(), self.name()).await?.run.map(Run::from))
+        Ok(self.inspect_job().await?.map(Run::from))
     }
 
     /// Returns whether `run` lost the lock without recording a result. Its result is then unknown.
     pub async fn is_interrupted(&self, run: &Run) -> Result<bool, Error> {
-        if run.state != RunState::Started || self.check_token(run.token).await? {
-            return Ok(false);
-        }
+        let is_it =
+            |latest: JobRun| latest.token == run.token && latest.state() == job_run::State::Interrupted;
+        Ok(run.state == RunState::Started && self.inspect_job().await?.is_some_and(is_it))
+    }
 
-        // The job may have finished since the caller read its record.
-        Ok(self.last_run().await?.as_ref() == Some(run))
+    async fn inspect_job(&self) -> Result<Option<JobRun>, Error> {
+        let request = InspectJobRequest { name: self.name().to_owned() };
+        let send = |channel, request| async move { jobs(channel).inspect(request).await };
+        Ok(self.client().call(Retry::Stateless, request, send).await?.run)
     }
 }
 
@@ -209,42 +215,32 @@ impl Once {
     /// Starts the slot like [`Once::start`], as work that closing waits for.
     async fn start_running(&self) -> Result<Start, Error> {
         let trigger = self.current_trigger()?;
-        let slot = Slot::of(&trigger).map_err(|refusal| Error::Setup(refusal.text))?;
-        // One attempt, because this read precedes the wait limit.
-        let timeout = self.lock.client().options().attempt_timeout;
-        match tokio::time::timeout(timeout, self.last_record()).await.unwrap_or(Ok(None)) {
-            Ok(Some(run)) if slot.is_done_by(&run) => {
-                if slot.rescheduled(&run).is_some() {
-                    // The server notes the later trigger. The skip stands without that.
-                    let request = CheckJobRequest { name: self.lock.name().into(), trigger: Some(trigger) };
-                    let send = |channel, request| async { JobsClient::new(channel).check(request).await };
-                    let _ = self.lock.client().call(Retry::Stateless, request, send).await;
-                }
-                return skip(self.lock.name(), &slot, run);
-            }
-            Err(error) if !error.is_transient() => return Err(error),
-            // Waiting for the lock may outlast an outage, and the key is read again then.
-            Ok(_) | Err(_) => {}
-        }
 
-        let wait = self.wait.or_else(|| slot::remaining(&slot)).map(|wait| wait.max(WAIT_MIN));
+        // One attempt, because this call precedes the wait limit.
+        let timeout = self.lock.client().options().attempt_timeout;
+        let slot_left = match tokio::time::timeout(timeout, self.check(&trigger)).await {
+            Ok(Ok(first)) if first.outcome() == Outcome::Done => return Ok(skip(first.run, &first.warning)),
+            Ok(Ok(first)) => self.period.map(|_| seconds(first.slot_end - unix_ms() / 1_000)),
+            Ok(Err(Error::Refused { code: Code::InvalidArgument, text, .. })) => {
+                return Err(Error::Setup(text));
+            }
+            Ok(Err(error)) if !error.is_transient() => return Err(error),
+            // Waiting for the lock may outlast an outage, and the start decides in any case.
+            Ok(Err(_)) | Err(_) => self.period,
+        };
+
+        let wait = self.wait.or(slot_left).map(|wait| wait.max(WAIT_MIN));
         let locked = tokio::select! {
             biased;
             locked = self.lock.acquire_with_timeout(wait) => locked?,
-            run = self.wait_until_done(slot) => return skip(self.lock.name(), &slot, run),
+            done = self.wait_until_done(&trigger) => return Ok(skip(done.run, &done.warning)),
         };
         if let Some(locked) = locked {
-            return Started::begin(locked, slot).await;
+            return Started::begin(locked, trigger).await;
         }
 
-        // The slot is not due while another caller runs it, even if this one would retry it.
-        match self.last_record().await? {
-            Some(run) if slot.is_done_by(&run) => skip(self.lock.name(), &slot, run),
-            Some(run) if slot.is_attempted_by(&run) && self.lock.check_token(run.token).await? => {
-                skip(self.lock.name(), &slot, run)
-            }
-            _ => Ok(Start::Busy),
-        }
+        let last = self.check(&trigger).await?;
+        Ok(if last.outcome() == Outcome::Due { Start::Busy } else { skip(last.run, &last.warning) })
     }
 
     /// Validates the options and returns the trigger of a run that starts now.
@@ -268,28 +264,30 @@ impl Once {
         })
     }
 
-    async fn last_record(&self) -> Result<Option<Record>, Error> {
-        Ok(record::read(self.lock.client(), self.lock.name()).await?.run)
+    async fn check(&self, trigger: &JobTrigger) -> Result<CheckJobResponse, Error> {
+        let request = CheckJobRequest { name: self.lock.name().to_owned(), trigger: Some(trigger.clone()) };
+        let send = |channel, request| async move { jobs(channel).check(request).await };
+        self.lock.client().call(Retry::Stateless, request, send).await
     }
 
-    /// Polls the record until another run rules out `slot`, so that this caller need not wait for the
-    /// end of that run. Errors are left to the read under the lock.
-    async fn wait_until_done(&self, slot: Slot) -> Record {
+    /// Polls until another run rules out the slot, so that this caller need not wait for the end of that
+    /// run. Errors are left to the start.
+    async fn wait_until_done(&self, trigger: &JobTrigger) -> CheckJobResponse {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            if let Ok(Some(run)) = self.last_record().await
-                && slot.is_done_by(&run)
+            if let Ok(response) = self.check(trigger).await
+                && response.outcome() == Outcome::Done
             {
-                return run;
+                return response;
             }
         }
     }
 }
 
-/// Skips `slot` because of `run`, unless that would hide a mistake.
-fn skip(name: &str, slot: &Slot, run: Record) -> Result<Start, Error> {
-    if let Some(warning) = slot.check_skip(name, &run).map_err(record::refused)? {
+/// Skips a slot because of `run`, and logs the server's warning about that, if there is one.
+fn skip(run: Option<JobRun>, warning: &str) -> Start {
+    if !warning.is_empty() {
         tracing::warn!("{warning}");
     }
-    Ok(Start::Skipped(run.into()))
+    Start::Skipped(run.unwrap_or_default().into())
 }

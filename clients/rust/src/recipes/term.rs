@@ -2,14 +2,18 @@
 
 use std::ops::Deref;
 use std::panic::{AssertUnwindSafe, resume_unwind};
+use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, Ordering};
 
 use futures::FutureExt;
+use futures::channel::oneshot;
+use futures::future::{join, select};
 use tenure_proto::tenure::v1::election_proclaim_response::Outcome as ProclaimOutcome;
 use tenure_proto::tenure::v1::{ElectionProclaimRequest, Handover, UpdateCandidateRequest};
 
 use crate::api::stubs::elections;
+use crate::connection::backoff::Backoff;
 use crate::connection::client::Retry;
 use crate::connection::error::Error;
 use crate::holder::acquisition::Acquisition;
@@ -27,16 +31,19 @@ pub(super) struct Leadership {
 
 impl Leadership {
     pub fn new(held: Held, epoch: i64, acquisition: Acquisition) -> Leadership {
-        Leadership {
-            term: Term { held, epoch, seq: Arc::default(), is_stopping: Arc::default() },
-            acquisition,
-        }
+        Leadership { term: Term { held, epoch, seq: Arc::default() }, acquisition }
     }
 
     /// Runs `lead` under the term, and resigns afterwards.
     pub async fn run<A: Future>(self, lead: impl FnOnce(Term) -> A) -> Result<A::Output, Error> {
+        // The work may block its own task, so another one passes on requests to stop until it has returned.
+        let (working, returned) = oneshot::channel::<()>();
+        let requests = Box::pin(self.term.clone().pass_on_stop());
+        self.term.session().client().pool().spawn(select(returned, requests).map(drop));
+
         // A panic may end the process, so it waits for the resignation.
         let result = AssertUnwindSafe(self.term.run_guarded(|| lead(self.term.clone()))).catch_unwind().await;
+        drop(working);
         if result.is_err() {
             self.term.fail("the leader's work panicked");
         }
@@ -54,8 +61,6 @@ pub struct Term {
     epoch: i64,
     /// Sequence number of the last published value.
     seq: Arc<AtomicI64>,
-    /// The leader's code has learnt of the pending handover.
-    is_stopping: Arc<AtomicBool>,
 }
 
 impl Deref for Term {
@@ -73,39 +78,46 @@ impl Term {
     }
 
     /// Waits until a planned switchover asks this leader to step down. If the leader's code returns
-    /// before the switchover's deadline, leadership passes to the successor atomically. If it runs
-    /// longer, the election is reported as vacant until it returns.
+    /// before the switchover's deadline, leadership passes to the successor atomically.
+    ///
+    /// Code that has never awaited this gets the request from [`Held::lost`] and [`Held::check`] instead.
     pub async fn handover(&self) -> Handover {
-        let handover = self.peek_handover().await;
-        if !self.is_stopping.swap(true, Ordering::Relaxed) {
-            self.session().core().client.pool().spawn(self.clone().report_stopping());
-        }
-        handover
-    }
-
-    /// Works like [`Term::handover`], but leaves it to the caller to call `report_stopping`.
-    #[doc(hidden)]
-    pub async fn peek_handover(&self) -> Handover {
+        self.grant().update(|status| status.hears_handovers = true);
         self.grant().wait_for(|status| status.handover.clone()).await
     }
 
-    /// Tells the cluster that the work is stopping, if the term goes on when no handover is pending.
+    /// Tells the cluster that the work is stopping for a reason that this library cannot see.
     #[doc(hidden)]
-    pub async fn report_stopping(self) {
-        let is_over = |status: &Status| (status.handover.is_none() || status.end.is_some()).then_some(());
-        self.grant().wait_for(is_over).await;
-        self.is_stopping.store(false, Ordering::Relaxed);
-        if self.grant().has_ended() {
-            return;
-        }
+    pub fn announce_stop(&self) {
+        self.grant().update(|status| status.is_stopping = true);
+    }
 
-        let request = UpdateCandidateRequest {
-            name: self.name().to_owned(),
-            stopping_token: self.token(),
-            ..Default::default()
+    /// Waits until anything asks the work to stop, and tells the cluster, which reports an overdue stop.
+    async fn pass_on_stop(self) {
+        let ask_to_stop = async {
+            let successor = self.grant().wait_for(|status| status.handover.clone()).await.to_candidate_id;
+            self.grant().update(|status| {
+                if !status.hears_handovers {
+                    status.stop_request = Some(format!("a handover to {successor} was requested"));
+                }
+            });
         };
-        if let Err(error) = self.session().client().admin().update_candidate(request).await {
-            tracing::warn!(election = self.name(), %error, "cannot report that the leader is stopping");
+        let report = async {
+            let is_asked = |status: &Status| (status.is_stopping || status.handover.is_some()).then_some(());
+            select(pin!(self.grant().wait_for(is_asked)), pin!(self.lost())).await;
+            self.report_stopping().await;
+        };
+        join(ask_to_stop, report).await;
+    }
+
+    async fn report_stopping(&self) {
+        let name = self.name().to_owned();
+        let request = UpdateCandidateRequest { name, stopping_token: self.token(), ..Default::default() };
+        let admin = self.session().core().client.admin();
+
+        let mut backoff = Backoff::default();
+        while admin.update_candidate(request.clone()).await.is_err_and(|error| error.is_transient()) {
+            tokio::time::sleep(backoff.next_delay()).await;
         }
     }
 

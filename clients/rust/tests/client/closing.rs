@@ -1,10 +1,11 @@
-//! Tests that closing asks work to stop, and records its result as it ended. The holder test covers
+//! Tests that closing asks work to stop, and records its job as failed. The holder test covers
 //! work that outlasts the TTL.
 
 use std::future::pending;
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt};
+use tenure_client::proto::tenure::v1::TransferRequest;
 use tenure_client::{Client, Error, Held, Options, RunState};
 
 use crate::fixture::{Cluster, wait_until, with_timeout};
@@ -30,19 +31,12 @@ async fn state_after_closing(rest: impl AsyncFnOnce(Held)) -> RunState {
 }
 
 #[tokio::test]
-async fn job_that_completes_during_close_succeeds() {
+async fn job_can_write_during_close_but_fails() {
     let write = async |held: Held| {
         assert!(!held.remaining().is_zero());
         held.kv().put("step", "last").await.unwrap();
     };
-    assert_eq!(state_after_closing(write).await, RunState::Succeeded);
-}
-
-#[tokio::test]
-async fn job_that_has_seen_the_close_fails() {
-    assert_eq!(state_after_closing(async |held| drop(held.check())).await, RunState::Failed);
-    assert_eq!(state_after_closing(async |held| drop(held.lost().await)).await, RunState::Failed);
-    assert_eq!(state_after_closing(async |held| drop(held.session().check())).await, RunState::Failed);
+    assert_eq!(state_after_closing(write).await, RunState::Failed);
 }
 
 #[tokio::test]
@@ -119,4 +113,37 @@ async fn blocked_runtime_is_not_taken_for_a_silent_member() {
 
     wait_until("the session is renewed", || async { session.remaining() > Duration::from_secs(9) }).await;
     assert_eq!(events.next().now_or_never(), None);
+}
+
+#[tokio::test]
+async fn transfer_stops_a_leader_that_does_not_await_handovers() {
+    let cluster = Cluster::single();
+    let client = cluster.client();
+    let election = client.election("db");
+    let candidate = election.candidate("old");
+
+    let (successor, outcome) = with_timeout(candidate.run(async |term| {
+        let next = election.candidate("next");
+        let successor = tokio::spawn(async move { next.run(async |term| term.epoch()).await });
+        wait_until("the target stands", || async { !election.leader().await.unwrap().candidates.is_empty() })
+            .await;
+
+        let request = TransferRequest {
+            name: "db".into(),
+            transfer_id: "t".into(),
+            to_candidate_id: "next".into(),
+            ..Default::default()
+        };
+        client.admin().transfer(request).next().await.unwrap();
+        assert_eq!(Err(term.lost().await), term.check());
+
+        wait_until("the cluster knows", || async { election.leader().await.unwrap().term.unwrap().stopping })
+            .await;
+        (successor, term.kv().put("step", "last").await.map(drop))
+    }))
+    .await
+    .unwrap();
+
+    assert_eq!(outcome, Ok(()));
+    assert_eq!(with_timeout(successor).await.unwrap(), Ok(2));
 }

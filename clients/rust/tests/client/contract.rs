@@ -192,7 +192,7 @@ async fn close_inside_critical_section_is_deferred_until_it_ends() {
         was_free = Some(is_free(&other).await);
     });
 
-    with_timeout(work).await.unwrap();
+    assert!(matches!(with_timeout(work).await, Err(Error::Lost(_))));
     assert_eq!(was_free, Some(false));
     wait_until("the lock is free", || is_free(&other)).await;
 }

@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::future::join_all;
 use serde_json::{Value, json};
+use tenure_client::proto::tenure::v1::KillSessionRequest;
 use tenure_client::{
     Client, Error, INVALID_RUN, Once, OnceOutcome, Options, Run, RunState, SLOT_IN_FUTURE, SLOT_IN_PAST,
     Start, Started, slot_at,
@@ -41,6 +42,11 @@ async fn start(job: Once) -> Box<Started> {
 
 async fn last_run(client: &Client, name: &str) -> Run {
     client.lock(name).last_run().await.unwrap().unwrap()
+}
+
+async fn kill_at_once(client: &Client, session: i64) {
+    let request = KillSessionRequest { session, skip_delay: true, ..Default::default() };
+    client.admin().kill_session(request).await.unwrap();
 }
 
 fn now_unix_s() -> i64 {
@@ -101,7 +107,7 @@ async fn callers_with_shifted_clocks_killed_at_any_step_never_start_a_slot_twice
         proxy.set(Mode::Cut);
         drop(victim);
         let is_held = !client.lock(&name).inspect().await.unwrap().holders.is_empty();
-        client.leases().revoke(session.id()).await.unwrap();
+        kill_at_once(&client, session.id()).await;
         let record = client.lock(&name).last_run().await.unwrap();
         let has_started = !starts.lock().unwrap().is_empty();
         missing.remove(&(is_held, record.as_ref().map(|run| format!("{:?}", run.state)), has_started));
@@ -129,18 +135,26 @@ async fn lost_responses_to_the_writes_start_the_job_once_and_keep_its_result() {
     let options = Options { ping_interval: second, ping_timeout: second, ..Options::default() };
     let client = Client::with_options(&proxy.endpoint, options).unwrap();
 
-    proxy.set(Mode::LoseReplyTo(r#""state":"started""#));
-    let started = start(job_at(&client, "job", SLOT)).await;
+    // The start carries the zone, as do the checks before the lock is held.
+    let holder = cluster.client().lock("job").acquire().await.unwrap();
+    let lose_next_reply = async {
+        let lock = cluster.client().lock("job");
+        wait_until("the job waits", || async { !lock.inspect().await.unwrap().waiters.is_empty() }).await;
+        proxy.set(Mode::LoseReplyTo("Etc/GMT"));
+        holder.release().await.unwrap();
+    };
+    let (started, ()) =
+        tokio::join!(start(job_at(&client, "job", SLOT).time_zone("Etc/GMT")), lose_next_reply);
     assert_eq!(proxy.mode(), Mode::Pass, "the response was not lost");
 
-    proxy.set(Mode::LoseReplyTo(r#""state":"succeeded""#));
-    started.record_result(Ok(())).await.unwrap();
+    proxy.set(Mode::LoseReplyTo("disk full"));
+    started.record_result(Err("disk full".into())).await.unwrap();
     assert_eq!(proxy.mode(), Mode::Pass, "the response was not lost");
 
     let found = cluster.client().kv().get("once/job").await.unwrap();
     assert_eq!(found.first().unwrap().version, 2);
     let record = last_run(&client, "job").await;
-    assert_eq!((record.state, record.attempt), (RunState::Succeeded, 1));
+    assert_eq!((record.state, record.attempt), (RunState::Failed, 1));
 }
 
 #[tokio::test]
@@ -241,7 +255,7 @@ async fn retry_repeats_a_slot_until_it_succeeds() {
     let started = start(job.clone().retry()).await;
     let record = started.record().clone();
     assert_eq!(lock.is_interrupted(&record).await, Ok(false));
-    client.leases().revoke(started.session().id()).await.unwrap();
+    kill_at_once(&client, started.session().id()).await;
     assert!(matches!(started.record_result(Ok(())).await, Err(Error::Stale(_) | Error::Lost(_))));
     assert_eq!(lock.is_interrupted(&record).await, Ok(true));
 
@@ -342,8 +356,9 @@ async fn result_after_an_unnoticed_loss_reports_the_loss_and_not_a_changed_recor
 }
 
 #[tokio::test]
-async fn invalid_options_are_refused_before_any_request() {
-    let client = Client::connect(&format!("127.0.0.1:{}", tenure_harness::free_port())).unwrap();
+async fn invalid_options_are_refused() {
+    let cluster = Cluster::single();
+    let client = cluster.client();
     for job in [
         client.lock("job").shared().once_per(HOUR),
         client.lock("job").permits(1, 2).once_for(SLOT),

@@ -452,7 +452,10 @@ fn wait_for_better_candidates_starts_with_first_candidate() {
 #[test]
 fn live_ranks_settle_however_the_term_ends() {
     let resign = |fixture: &Fixture| drop(fixture.resign(fixture.token()));
-    let depose = |fixture: &Fixture| drop(fixture.depose(fixture.token()));
+    let depose = |fixture: &Fixture| {
+        fixture.depose(fixture.token());
+        fixture.acknowledge();
+    };
 
     for end_term in [resign, depose] {
         let fixture = Fixture::with([1, 2, 3]);
@@ -594,6 +597,7 @@ fn preemption_requires_policy_and_minimum_tenure() {
     fixture.advance(12, &[1, 2]);
     tasks.settle();
     assert_eq!(received(&a), ["elected 1", "hand over to better", "ended DEPOSED"]);
+    fixture.acknowledge();
     assert_eq!(fixture.current_leader(), Some((2, "better".into())));
     audit(&fixture.store);
 }
@@ -607,14 +611,14 @@ fn depose_by_token_elects_successor() {
 
     let deposed = fixture.depose(token);
     assert_eq!(deposed.outcome(), depose_response::Outcome::Deposed);
-    assert_eq!(deposed.next.unwrap().leader.unwrap().id, "b");
+    assert_eq!(fixture.leader().pause(), Pause::Revocation);
+    assert_eq!(fixture.resign(token).outcome(), Resigned::NotCurrent);
 
     assert_eq!(fixture.depose(token).outcome(), depose_response::Outcome::Deposed, "deposing is idempotent");
     assert_eq!(fixture.current_leader(), Some((2, "b".into())));
 
     let term = &fixture.history()[0];
     assert_eq!((term.end(), term.note.as_str()), (End::Deposed, "a test"));
-    assert_eq!(fixture.resign(token).outcome(), Resigned::NotCurrent);
 }
 
 #[test]

@@ -116,6 +116,13 @@ impl Fixture {
         run(async move { elections.depose(&request).await.unwrap() })
     }
 
+    /// Lets a deposed leader confirm that it has stopped.
+    pub fn acknowledge(&self) {
+        if let Some(term) = self.leader().term.filter(|term| term.end() == election_term::End::Deposed) {
+            self.resign(term.token);
+        }
+    }
+
     pub fn withdraw(&self, id: &str, session: i64) -> withdraw_response::Outcome {
         let elections = self.elections();
         let request = WithdrawRequest { name: NAME.into(), session_id: session, candidate_id: id.into() };

@@ -308,6 +308,7 @@ impl Clients {
 
         self.ground.store.clear_faults();
         self.ground.reconcile();
+        self.ground.acknowledge();
     }
 }
 

@@ -294,12 +294,15 @@ fn stopping_leader_is_a_problem_until_another_leads() {
     assert_eq!(codes_after(&fixture, 40), [], "a leader may ignore a transfer");
 
     let token = fixture.token();
-    assert_eq!(report_stopping(&fixture, token), [ElectionVacant]);
+    assert_eq!(report_stopping(&fixture, token), []);
+    assert_eq!(codes_after(&fixture, 40), [], "an orderly stop takes its time");
+    assert_eq!(report_stopping(&fixture, token), [], "a repeated report keeps the first time");
     fixture.proclaim(token, 1, "draining");
-    assert_eq!(codes_after(&fixture, 1), [ElectionVacant]);
+    assert_eq!(codes_after(&fixture, 4), [ElectionVacant]);
 
     fixture.resign(token);
-    assert_eq!(report_stopping(&fixture, token), [], "a late report must not concern the next term");
+    report_stopping(&fixture, token);
+    assert_eq!(codes_after(&fixture, 50), [], "a late report must not concern the next term");
 }
 
 #[test]

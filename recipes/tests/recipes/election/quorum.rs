@@ -113,6 +113,7 @@ fn forced_transfer_gives_its_target_time_to_report() {
     fixture.transfer(TransferRequest { force: true, ..transfer("t", "c") });
     fixture.advance(32, &SESSIONS);
     fixture.reconcile();
+    fixture.acknowledge();
 
     fixture.report("b", 2, 1, 20);
     fixture.report("c", 3, 1, 20);

@@ -157,6 +157,7 @@ fn forced_switchover_deposes_leader_at_deadline() {
 
         fixture.advance(7, &[1, 2, 3]);
         fixture.reconcile();
+        fixture.acknowledge();
         if lock_delay_s > 0 {
             assert_eq!(fixture.current_leader(), None);
             fixture.advance(12, &[1, 2, 3]);

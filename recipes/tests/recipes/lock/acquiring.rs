@@ -415,6 +415,7 @@ fn breaking_lock_applies_lock_delay_unless_skipped() {
             lock::break_grant(&store, &root(), "x", token, None, &break_request).await.unwrap()
         });
         assert!(broken.is_some());
+        fixture.release("x", token);
         fixture.tasks.settle();
         assert_eq!(waiter.is_done(), skip_delay);
 

@@ -114,7 +114,9 @@ fn follow_reports_why_acquisition_ended() {
             match cause {
                 End::Expired => store.expire(1),
                 End::Closed => assert!(session::close(&store, &root, 77, 1, 0).await.unwrap()),
-                End::Killed => assert!(session::kill(&store, &root, 77, &record).await.unwrap()),
+                End::Killed => {
+                    assert!(tenure_recipes::acquisitions::kill(&store, &root, 77, &record).await.unwrap())
+                }
                 _ => assert!(
                     lock::break_grant(&store, &root, "x", token, None, &break_request)
                         .await

@@ -9,7 +9,7 @@ use tenured::runtime::ids::Rng;
 use tokio::sync::Notify;
 use tonic::transport::{Channel, Endpoint};
 
-use super::record::Record;
+use super::record::{Holding, Record};
 use crate::journal::Journal;
 use crate::network::Network;
 
@@ -31,6 +31,15 @@ pub struct Context {
 impl Context {
     pub fn record(&self) -> MutexGuard<'_, Record> {
         self.record.lock()
+    }
+
+    /// Adds a holding to the record, and returns its index.
+    pub fn record_holding(&self, holding: Holding) -> usize {
+        self.journal.hash_event(&format!("{holding:?}"));
+
+        let holdings = &mut self.record().holdings;
+        holdings.push(holding);
+        holdings.len() - 1
     }
 
     pub fn is_calm(&self) -> bool {

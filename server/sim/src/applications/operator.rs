@@ -20,6 +20,7 @@ use super::elections::{ELECTIONS, Role};
 use super::instances::{DISTINCT, POOL, SERVICES, instance_id};
 use super::jobs::JOBS;
 use super::locks::LOCKS;
+use super::scripts;
 
 /// Time after which the operator gives up on an action, which may still take effect.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -97,7 +98,8 @@ async fn intervene(context: &Context) -> Result<(), Error> {
 }
 
 async fn break_lock(context: &Context, skip_delay: bool) -> Result<(), Error> {
-    let names: Vec<&str> = LOCKS.into_iter().chain(JOBS.iter().map(|job| job.name)).collect();
+    let names: Vec<&str> =
+        LOCKS.into_iter().chain([scripts::LOCK; 2]).chain(JOBS.iter().map(|job| job.name)).collect();
     let name = names[context.below(names.len() as u64) as usize];
     let holders = context.client.lock(name).inspect().await?.holders;
     let Some(token) = context.choose(&holders).map(|holder| holder.token) else { return Ok(()) };
@@ -144,6 +146,8 @@ async fn kill_session(context: &Context, skip_delay: bool) -> Result<(), Error> 
 
     if skip_delay {
         context.record().unfenced_sessions.insert(session);
+    } else if context.one_in(2) {
+        return context.client.leases().revoke(session).await;
     }
     admin
         .kill_session(KillSessionRequest { session, skip_delay, ..KillSessionRequest::default() })

@@ -85,11 +85,7 @@ impl Work {
             first_action: now,
             last_action: now,
         };
-        context.journal.hash_event(&format!("{holding:?}"));
-
-        let holdings = &mut context.record().holdings;
-        holdings.push(holding);
-        holdings.len() - 1
+        context.record_holding(holding)
     }
 }
 

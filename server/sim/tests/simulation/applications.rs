@@ -73,6 +73,7 @@ mod planted {
 
     planted_bugs! {
         missing_barrier_is_detected: NoBarrier => "conflicting grants are never active together",
+        silent_renewal_is_detected: SilentRenewal => "conflicting grants are never active together",
         equal_tokens_are_detected: EqualTokens => "tokens grow, and identify one grant",
         lax_guard_is_detected: LaxGuard => "a guard holds exactly as long as its grant",
         stale_position_is_detected: StalePosition => "queues keep their order",

@@ -13,7 +13,7 @@ use crate::api::header::Headers;
 use crate::api::pipeline::{authentication, preconditions};
 use crate::api::store::ClientStore;
 use crate::api::{reply, status, streams};
-use crate::node::{Error, Leases, Renewed};
+use crate::node::{Error, Leases, LocalStore, Renewed};
 
 /// Maximum number of keepalives of one stream that share one leadership confirmation.
 const RENEWAL_BATCH_MAX: usize = 256;
@@ -53,7 +53,7 @@ impl Lease for LeaseService {
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
         let author = authentication::author(&request)?;
         let id = LeaseId(request.into_inner().id);
-        let revision = self.store.revoke_lease(author, id).await.map_err(status::from_error)?;
+        let revision = self.store.revoke_lease(author, id).await?;
         Ok(Response::new(LeaseRevokeResponse { header: Some(self.headers.at(revision)) }))
     }
 
@@ -185,37 +185,53 @@ impl KeepAliveStream {
         }
 
         // A denial keeps its status code. Other errors become `Unavailable`, so that clients retry.
-        let leases = match self.store.open_to_keep_alive(&self.author, &ids, self.has_legacy_auth).await {
-            Ok(leases) => leases,
-            Err(error @ Error::Refused(_)) => return vec![Err(status::from_error(error))],
-            Err(error) => return vec![Err(status::from_renewal_error(error))],
-        };
+        let (store, leases) =
+            match self.store.open_to_keep_alive(&self.author, &ids, self.has_legacy_auth).await {
+                Ok(opened) => opened,
+                Err(error @ Error::Refused(_)) => return vec![Err(status::from_error(error))],
+                Err(error) => return vec![Err(status::from_renewal_error(error))],
+            };
 
         let Renewed { completed, delayed } = match leases.renew(&ids).await {
             Ok(renewed) => renewed,
             Err(error) => return vec![Err(status::from_renewal_error(error))],
         };
         if !delayed.is_empty() {
-            self.delayed.push(Box::pin(renew_delayed(leases.clone(), header, delayed)));
+            self.delayed.push(Box::pin(renew_delayed(store.clone(), leases.clone(), header, delayed)));
         }
 
-        let mut responses: Responses =
-            completed.into_iter().map(|(id, ttl)| Ok(keep_alive_response(header, id, ttl))).collect();
+        let mut responses = respond(store, header, completed).await;
         responses.extend(stream_error.map(Err));
         responses
     }
 }
 
 /// Renews leases that could not be renewed immediately.
-async fn renew_delayed(leases: Leases, header: ResponseHeader, ids: Vec<LeaseId>) -> Responses {
+async fn renew_delayed(
+    store: LocalStore,
+    leases: Leases,
+    header: ResponseHeader,
+    ids: Vec<LeaseId>,
+) -> Responses {
     match leases.renew_waiting(&ids).await {
-        Ok(ttls) => {
-            ids.into_iter().zip(ttls).map(|(id, ttl)| Ok(keep_alive_response(header, id, ttl))).collect()
-        }
+        Ok(ttls) => respond(&store, header, ids.into_iter().zip(ttls).collect()).await,
         Err(error) => vec![Err(status::from_renewal_error(error))],
     }
 }
 
-fn keep_alive_response(header: ResponseHeader, id: LeaseId, ttl: i64) -> LeaseKeepAliveResponse {
-    LeaseKeepAliveResponse { header: Some(header), id: id.0, ttl }
+/// Builds the responses for renewed leases and their TTLs. A lease with a revoked grant ends, because
+/// no response can tell of that.
+async fn respond(store: &LocalStore, header: ResponseHeader, renewed: Vec<(LeaseId, i64)>) -> Responses {
+    // Other leases must not wait for this member's state.
+    let extended = renewed.iter().filter(|(id, ttl)| *ttl > 0 && store.is_internal(*id)).map(|(id, _)| *id);
+    let ends = match store.kill_untold(extended, None).await {
+        Ok(ends) => ends,
+        Err(failure) => return vec![Err(status::from_failure(failure))],
+    };
+
+    let respond = |(id, ttl): (LeaseId, i64)| {
+        let ttl = if ends.contains_key(&id) { 0 } else { ttl };
+        Ok(LeaseKeepAliveResponse { header: Some(header), id: id.0, ttl })
+    };
+    renewed.into_iter().map(respond).collect()
 }

@@ -12,19 +12,19 @@ use tenure_proto::internal::{Author, Claims};
 use tenure_proto::tenure::v1::*;
 use tenure_recipes::acquisitions::{self, Reports};
 use tenure_recipes::tracking::revocation;
-use tenure_recipes::{Changes, Error, Failure, Primitives, Root, check, election, session};
+use tenure_recipes::{Changes, Error, Failure, Primitives, Refusal, Root, check, election, session};
 use tenure_state::{Access, LeaseId, Machine, Revision};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::api::claims;
+use crate::api::completion::{kill_session, run_to_completion};
 use crate::api::header::Headers;
 use crate::api::pipeline::{authentication, preconditions};
 use crate::api::store::ClientStore;
 use crate::api::streams::{self, ResponseStream};
 use crate::api::{reason, status};
 use crate::node::{LocalStore, Renewed};
-use crate::runtime::offload::{self, Lane};
 
 /// Maximum number of sessions in one `BeatRequest`.
 const BEATS_MAX: usize = 10_000;
@@ -38,9 +38,6 @@ const CONCURRENT_REPORTS_MAX: usize = 256;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// Time after which a call to open a session watches for an earlier attempt. Quick ones save the cost.
 const SLOW_OPEN: Duration = Duration::from_millis(250);
-
-/// Permits for [`run_to_completion`], whose work outlives its request's share of the budget.
-static UNCANCELLABLE: Semaphore = Semaphore::const_new(16_384);
 
 #[derive(Clone)]
 pub struct SessionService {
@@ -62,6 +59,12 @@ impl Sessions for SessionService {
         let operation =
             session::OpenRequest { ttl_s: ttl, labels, client_key, unix_ms: self.store.unix_ms() };
         let session::Opened { session, existed, revision } = open(&store, &operation).await?;
+
+        // Opening a session again renews it.
+        let renewed = existed.then_some(LeaseId(session.id)).into_iter();
+        if !store.kill_untold(renewed, None).await.map_err(reason::from_failure)?.is_empty() {
+            return Err(reason::from_refusal(Refusal::session_gone(session.id)));
+        }
 
         let header = Some(self.headers.at(Revision(revision)));
         Ok(Response::new(OpenSessionResponse {
@@ -199,12 +202,7 @@ impl Sessions for SessionService {
         let end_record =
             Ended { session, reason, by, skip_delay, unix_ms: self.store.unix_ms(), ..Ended::default() };
 
-        let owned = store.clone();
-        let kill = async move {
-            let end_record_lease = owned.next_lease_id();
-            acquisitions::kill(&owned, &Root::server(), end_record_lease, &end_record).await
-        };
-        let killed = run_to_completion(kill).await?;
+        let killed = kill_session(store.clone(), end_record).await?;
 
         // Report how long the session's revoked grants may still block their successors.
         let max_wait_s = revocation::session_wait_s(&store, &Root::server(), session).await;
@@ -315,21 +313,6 @@ impl SessionService {
     }
 }
 
-/// Runs a sequence of writes to its end, even if the call is cancelled. Otherwise a session could
-/// stay half ended. And on a slow disk, each attempt of a client would time out between two writes,
-/// and the next would start over.
-async fn run_to_completion<T: Send + 'static>(
-    writes: impl Future<Output = Result<T, Error>> + Send + 'static,
-) -> Result<T, Status> {
-    let permit = UNCANCELLABLE.acquire().await;
-    let task = tokio::spawn(offload::run(Lane::Bulk, async move {
-        let _permit = permit;
-        writes.await
-    }));
-
-    task.await.map_err(|_| reason::stopping())?.map_err(reason::from_error)
-}
-
 /// Opens a session. A retry responds as soon as an earlier attempt has finished, because its client
 /// may not have the time for the retry's own writes.
 async fn open(store: &LocalStore, request: &session::OpenRequest) -> Result<session::Opened, Status> {
@@ -420,8 +403,16 @@ async fn respond(
             Some(store.for_reports(&sessions, known_revision).await.map_err(reason::from_failure)?);
     }
 
-    let descriptions =
-        stream::iter(renewed).map(|(id, ttl)| describe_renewal(store, id.0, ttl, report_store.as_ref()));
+    let extended = renewed.iter().filter(|(_, ttl)| *ttl > 0).map(|(id, _)| *id);
+    let ends = &store.kill_untold(extended, report_store.as_ref()).await.map_err(reason::from_failure)?;
+
+    let report_store = report_store.as_ref();
+    let descriptions = stream::iter(renewed).map(|(id, ttl)| async move {
+        match ends.get(&id) {
+            Some(end) => Ok(Beat { session: id.0, ended: Some(end.clone()), ..Beat::default() }),
+            None => describe_renewal(store, id.0, ttl, report_store).await,
+        }
+    });
     let beats =
         descriptions.buffered(CONCURRENT_REPORTS_MAX).try_collect().await.map_err(reason::from_failure)?;
     Ok(BeatResponse { header, beats, tracks_acquisitions: true })

@@ -140,9 +140,10 @@ async fn withdrawn_permission_ends_only_what_needs_it() {
     lock(&other, "extra-held", &others_session, 1);
     lock(&other, "extra-awaited", &others_session, 2);
     lock(&app, "extra-awaited", &session, 3);
-    lock(&app, "extra-untracked", &session, 0);
-    let token = lock(&app, "extra-broken", &session, 0)["grants"][0]["token"].take();
-    root.call("/v1/locks/break", &json!({"name": "extra-broken", "token": token}));
+    let broken = lock(&app, "extra-broken", &session, 0)["grants"][0]["token"].take();
+    for method in ["break", "release"] {
+        root.call(&format!("/v1/locks/{method}"), &json!({"name": "extra-broken", "token": broken}));
+    }
     for (id, slot) in [("leader", 4), ("standby", 5)] {
         let acquisition_id = acquisition_id(slot);
         let candidate =
@@ -184,7 +185,7 @@ async fn user_cannot_supply_the_lease_of_a_lock_delay() {
         let read = |role| {
             root.call("/v3/kv/range", &json!({"key": base64(&format!("/_tenure/lock/{name}/{role}"))}))
         };
-        let session = app.open_session();
+        let session = app.call("/v3/lease/grant", &json!({"TTL": 600}))["ID"].take();
         let request =
             json!({"locks": [{"name": name}], "session_id": session, "owner_id": "o", "delay_s": DELAY_S});
         app.call("/v1/locks/acquire", &request);

@@ -63,8 +63,6 @@ const UNHEALTHY_GRACE: Duration = Duration::from_secs(5);
 /// Further time for a command that was already asked to stop. A server fails its check during an orderly
 /// shutdown too.
 const STOPPING_PATIENCE: Duration = Duration::from_secs(60);
-/// Time after which the cluster is told of a command that a signal has not stopped, if nothing ends it.
-const STOPPING_SILENCE_MAX: Duration = Duration::from_secs(45);
 const UNHEALTHY: &str = "the health check keeps failing";
 
 #[derive(Args)]
@@ -261,6 +259,9 @@ impl Elect {
         check: Option<&LocalCheck>,
         progress: &Progress,
     ) -> Result<u8, Failure> {
+        // A handover while the command starts must not count as a loss.
+        let _ = term.handover().now_or_never();
+
         let mut environment = environment(term, &self.endpoints);
         environment.push(("TENURE_EPOCH", term.epoch().to_string()));
         warn(&format!("leading {}, epoch {}, token {}", term.name(), term.epoch(), term.token()));
@@ -280,17 +281,13 @@ impl Elect {
             }
         };
         let stop_request = async {
-            // A command that passes its check still serves.
-            let handover = if check.is_some() { term.peek_handover().await } else { term.handover().await };
+            let handover = term.handover().await;
             progress.is_handing_over.set(true);
             format!("handover to {} requested", handover.to_candidate_id)
         };
         let on_stop = async {
             progress.is_stopping.set(true);
-            if check.is_none() && self.stop.stop_timeout.is_none() {
-                let report = term.clone().report_stopping();
-                tokio::spawn(tokio::time::sleep(STOPPING_SILENCE_MAX).then(|()| report));
-            }
+            term.announce_stop();
         };
         running.wait_delaying_stop(loss, stop_request, on_stop).await
     }
@@ -299,9 +296,7 @@ impl Elect {
     async fn watch_health(&self, term: &Term, check: Option<&LocalCheck>, progress: &Progress) -> Lost {
         let Some(check) = check else { return pending().await };
         wait_for_failure(check.clone(), term, &self.value).await;
-        if progress.is_handing_over.get() {
-            tokio::spawn(term.clone().report_stopping());
-        }
+        term.announce_stop();
         if progress.is_stopping.get() || progress.is_handing_over.get() {
             // `--stop-timeout` kills the command by itself.
             tokio::time::sleep(self.stop.stop_timeout.map_or(STOPPING_PATIENCE, |_| Duration::MAX)).await;
@@ -314,7 +309,7 @@ impl Elect {
 
 /// Returns whether the handover has ended and no candidate is left.
 async fn has_no_successor(term: &Term) -> bool {
-    if term.peek_handover().now_or_never().is_some() {
+    if term.handover().now_or_never().is_some() {
         return false;
     }
 

@@ -248,6 +248,9 @@ fn explain_election(name: &str, state: &ElectionLeaderResponse) -> String {
     if let Some(process) = leader_process(state) {
         text.push_str(&format!(" The leader runs as process {process}."));
     }
+    if !state.vacant && state.term.as_ref().is_some_and(|term| term.stopping) {
+        text.push_str(" It has been asked to stop.");
+    }
     if let Some(handover) = &state.handover {
         text.push_str(&format!(" A handover to {} has been requested.", handover.to_candidate_id));
     }

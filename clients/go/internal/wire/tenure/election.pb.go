@@ -990,10 +990,12 @@ type ElectionTerm struct {
 	BriefSinceUnixMs int64 `protobuf:"varint,14,opt,name=brief_since_unix_ms,json=briefSinceUnixMs,proto3" json:"brief_since_unix_ms,omitempty"`
 	// With a quorum: the greatest 16 final ranks that had been reported when the term started.
 	FinalRanks []*FinalRank `protobuf:"bytes,15,rep,name=final_ranks,json=finalRanks,proto3" json:"final_ranks,omitempty"`
-	// The leader has told its work to stop, and is overdue to resign.
-	Stopping      bool `protobuf:"varint,16,opt,name=stopping,proto3" json:"stopping,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// The leader's work has been asked to stop.
+	Stopping bool `protobuf:"varint,16,opt,name=stopping,proto3" json:"stopping,omitempty"`
+	// When the cluster learnt of that; 0 if unknown.
+	StoppingUnixMs int64 `protobuf:"varint,17,opt,name=stopping_unix_ms,json=stoppingUnixMs,proto3" json:"stopping_unix_ms,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ElectionTerm) Reset() {
@@ -1136,6 +1138,13 @@ func (x *ElectionTerm) GetStopping() bool {
 		return x.Stopping
 	}
 	return false
+}
+
+func (x *ElectionTerm) GetStoppingUnixMs() int64 {
+	if x != nil {
+		return x.StoppingUnixMs
+	}
+	return 0
 }
 
 type FinalRank struct {
@@ -1716,8 +1725,8 @@ type UpdateCandidateRequest struct {
 	// term; 0 is the vacancy before the first. A `rank` without this, or `ineligible`, withdraws the
 	// report.
 	EndedEpoch *int64 `protobuf:"varint,11,opt,name=ended_epoch,json=endedEpoch,proto3,oneof" json:"ended_epoch,omitempty"`
-	// Set by a leader that has told its work to stop and is overdue to resign, as after a failed handover:
-	// the token of its term. Only `name` goes with it, so that servers before 0.7.0 refuse the request.
+	// Set by a leader as soon as its work is asked to stop: the token of its term. Only `name` goes with
+	// it. The election is reported as a problem if the term lasts another 45 s.
 	StoppingToken int64 `protobuf:"varint,12,opt,name=stopping_token,json=stoppingToken,proto3" json:"stopping_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4260,7 +4269,7 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\vended_epoch\x18\x01 \x01(\x03R\n" +
 	"endedEpoch\x12\x1d\n" +
 	"\n" +
-	"cluster_id\x18\x02 \x01(\x04R\tclusterId\"\xaa\x05\n" +
+	"cluster_id\x18\x02 \x01(\x04R\tclusterId\"\xd4\x05\n" +
 	"\fElectionTerm\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x03R\x05epoch\x12\x14\n" +
 	"\x05token\x18\x02 \x01(\x03R\x05token\x12:\n" +
@@ -4280,7 +4289,8 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\x13brief_since_unix_ms\x18\x0e \x01(\x03R\x10briefSinceUnixMs\x12C\n" +
 	"\vfinal_ranks\x18\x0f \x03(\v2\".tenure.client.tenure.v1.FinalRankR\n" +
 	"finalRanks\x12\x1a\n" +
-	"\bstopping\x18\x10 \x01(\bR\bstopping\"_\n" +
+	"\bstopping\x18\x10 \x01(\bR\bstopping\x12(\n" +
+	"\x10stopping_unix_ms\x18\x11 \x01(\x03R\x0estoppingUnixMs\"_\n" +
 	"\x03End\x12\v\n" +
 	"\aRUNNING\x10\x00\x12\f\n" +
 	"\bRESIGNED\x10\x01\x12\x0f\n" +

@@ -248,8 +248,14 @@ type JobRun struct {
 	LastSuccessUnixMs *int64 `protobuf:"varint,13,opt,name=last_success_unix_ms,json=lastSuccessUnixMs,proto3,oneof" json:"last_success_unix_ms,omitempty"`
 	// The time from which the job is overdue, unless another run starts. Absent for never.
 	OverdueUnixMs *int64 `protobuf:"varint,14,opt,name=overdue_unix_ms,json=overdueUnixMs,proto3,oneof" json:"overdue_unix_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// The job's usual time: when its scheduler fired.
+	TriggerUnixMs *int64 `protobuf:"varint,15,opt,name=trigger_unix_ms,json=triggerUnixMs,proto3,oneof" json:"trigger_unix_ms,omitempty"`
+	// As in the run's trigger.
+	OverdueAfterS *int64 `protobuf:"varint,16,opt,name=overdue_after_s,json=overdueAfterS,proto3,oneof" json:"overdue_after_s,omitempty"`
+	// The previous run failed or was interrupted.
+	FollowsFailure bool `protobuf:"varint,17,opt,name=follows_failure,json=followsFailure,proto3" json:"follows_failure,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *JobRun) Reset() {
@@ -378,6 +384,27 @@ func (x *JobRun) GetOverdueUnixMs() int64 {
 		return *x.OverdueUnixMs
 	}
 	return 0
+}
+
+func (x *JobRun) GetTriggerUnixMs() int64 {
+	if x != nil && x.TriggerUnixMs != nil {
+		return *x.TriggerUnixMs
+	}
+	return 0
+}
+
+func (x *JobRun) GetOverdueAfterS() int64 {
+	if x != nil && x.OverdueAfterS != nil {
+		return *x.OverdueAfterS
+	}
+	return 0
+}
+
+func (x *JobRun) GetFollowsFailure() bool {
+	if x != nil {
+		return x.FollowsFailure
+	}
+	return false
 }
 
 type CheckJobRequest struct {
@@ -903,7 +930,7 @@ const file_tenure_v1_job_proto_rawDesc = "" +
 	"\x05retry\x18\x05 \x01(\bR\x05retry\x12+\n" +
 	"\x0foverdue_after_s\x18\x06 \x01(\x03H\x01R\roverdueAfterS\x88\x01\x01B\a\n" +
 	"\x05_slotB\x12\n" +
-	"\x10_overdue_after_s\"\x82\x05\n" +
+	"\x10_overdue_after_s\"\xad\x06\n" +
 	"\x06JobRun\x12;\n" +
 	"\x05state\x18\x01 \x01(\x0e2%.tenure.client.tenure.v1.JobRun.StateR\x05state\x12\x12\n" +
 	"\x04slot\x18\x02 \x01(\x03R\x04slot\x12\x19\n" +
@@ -919,7 +946,10 @@ const file_tenure_v1_job_proto_rawDesc = "" +
 	"\texit_code\x18\v \x01(\x03H\x01R\bexitCode\x88\x01\x01\x12\x14\n" +
 	"\x05error\x18\f \x01(\tR\x05error\x124\n" +
 	"\x14last_success_unix_ms\x18\r \x01(\x03H\x02R\x11lastSuccessUnixMs\x88\x01\x01\x12+\n" +
-	"\x0foverdue_unix_ms\x18\x0e \x01(\x03H\x03R\roverdueUnixMs\x88\x01\x01\"W\n" +
+	"\x0foverdue_unix_ms\x18\x0e \x01(\x03H\x03R\roverdueUnixMs\x88\x01\x01\x12+\n" +
+	"\x0ftrigger_unix_ms\x18\x0f \x01(\x03H\x04R\rtriggerUnixMs\x88\x01\x01\x12+\n" +
+	"\x0foverdue_after_s\x18\x10 \x01(\x03H\x05R\roverdueAfterS\x88\x01\x01\x12'\n" +
+	"\x0ffollows_failure\x18\x11 \x01(\bR\x0efollowsFailure\"W\n" +
 	"\x05State\x12\x15\n" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\v\n" +
 	"\aRUNNING\x10\x01\x12\r\n" +
@@ -931,7 +961,9 @@ const file_tenure_v1_job_proto_rawDesc = "" +
 	"\n" +
 	"_exit_codeB\x17\n" +
 	"\x15_last_success_unix_msB\x12\n" +
-	"\x10_overdue_unix_ms\"d\n" +
+	"\x10_overdue_unix_msB\x12\n" +
+	"\x10_trigger_unix_msB\x12\n" +
+	"\x10_overdue_after_s\"d\n" +
 	"\x0fCheckJobRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12=\n" +
 	"\atrigger\x18\x02 \x01(\v2#.tenure.client.tenure.v1.JobTriggerR\atrigger\"\xe3\x02\n" +

@@ -30,10 +30,9 @@ const (
 	Ended_HOW_UNSPECIFIED Ended_How = 0
 	// The owner closed it.
 	Ended_CLOSED Ended_How = 1
-	// An operator killed it.
+	// An operator killed it or revoked its lease, or its renewal could not report a revocation.
 	Ended_KILLED Ended_How = 2
-	// It was not renewed in time, or its lease was revoked. Never stored: reported when there is no
-	// record.
+	// It was not renewed in time. Never stored: reported when there is no record.
 	Ended_EXPIRED Ended_How = 3
 )
 

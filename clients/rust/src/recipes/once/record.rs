@@ -1,14 +1,12 @@
-//! The record of a job's latest run as applications see it, and its reads and writes.
+//! The record of a job's latest run as applications see it.
 
 use serde::{Deserialize, Serialize};
-use tenure_recipes::Refusal;
+use tenure_proto::tenure::v1::JobRun;
+use tenure_proto::tenure::v1::job_run::State;
 use tenure_recipes::job::{Record, RunState};
 use tonic::Code;
 
-use crate::api::txn::when;
-use crate::connection::client::Client;
 use crate::connection::error::Error;
-use crate::holder::held::Held;
 
 /// The [`Error::reason`] if the key of a job holds something other than a [`Run`].
 pub const INVALID_RUN: &str = "INVALID_RUN";
@@ -28,7 +26,7 @@ pub struct Run {
     pub token: i64,
     /// Number of starts in this slot. Only retries raise it above 1.
     pub attempt: i64,
-    /// By the wall clock of `host`, like `finished_unix_ms`.
+    /// By the wall clock of a member, like `finished_unix_ms`.
     pub started_unix_ms: i64,
     pub state: RunState,
     pub finished_unix_ms: Option<i64>,
@@ -76,55 +74,38 @@ impl Run {
 
     /// Decodes the value of the key of the lock `name`. Unknown fields are ignored.
     pub fn decode(name: &str, value: &[u8]) -> Result<Run, Error> {
-        Record::decode(name, value).map(Run::from).map_err(refused)
+        Record::decode(name, value).map(Run::from).map_err(|refusal| Error::Refused {
+            code: Code::FailedPrecondition,
+            reason: refusal.reason.name().into(),
+            text: refusal.text,
+        })
     }
 }
 
-/// Returns the error with which the server's Jobs service refuses a record or a slot.
-pub(super) fn refused(refusal: Refusal) -> Error {
-    Error::Refused {
-        code: Code::FailedPrecondition,
-        reason: refusal.reason.name().into(),
-        text: refusal.text,
+impl From<JobRun> for Run {
+    fn from(run: JobRun) -> Run {
+        let state = match run.state() {
+            State::Succeeded => RunState::Succeeded,
+            State::Failed => RunState::Failed,
+            State::Running | State::Interrupted | State::Unspecified => RunState::Started,
+        };
+        Run {
+            slot: run.slot,
+            period_s: run.period_s,
+            host: run.host,
+            pid: run.pid,
+            token: run.token,
+            attempt: run.attempt,
+            started_unix_ms: run.started_unix_ms,
+            state,
+            finished_unix_ms: run.finished_unix_ms,
+            exit_code: run.exit_code,
+            error: Some(run.error).filter(|text| !text.is_empty()),
+            trigger_unix_ms: run.trigger_unix_ms,
+            time_zone: Some(run.time_zone).filter(|name| !name.is_empty()),
+            overdue_after_s: run.overdue_after_s,
+            last_success_unix_ms: run.last_success_unix_ms,
+            follows_failure: run.follows_failure,
+        }
     }
-}
-
-/// The content of a job's key.
-#[derive(Default)]
-pub(super) struct Stored {
-    pub run: Option<Record>,
-    /// 0 if the key does not exist.
-    pub mod_revision: i64,
-}
-
-/// Reads the key of the lock `name`. The read is linearizable.
-pub(super) async fn read(client: &Client, name: &str) -> Result<Stored, Error> {
-    let found = client.kv().get(Run::key(name)).await.map_err(|error| explain_denial(error, name))?;
-    let Some(pair) = found.first() else { return Ok(Stored::default()) };
-    let run = Record::decode(name, &pair.value).map_err(refused)?;
-    Ok(Stored { run: Some(run), mod_revision: pair.mod_revision })
-}
-
-/// Writes `run` under the guard of `held`. Returns false if the key has changed since
-/// `mod_revision`. That condition keeps a delayed copy of the request from overwriting a later
-/// record.
-pub(super) async fn write(held: &Held, run: &Record, mod_revision: i64) -> Result<bool, Error> {
-    let key = Run::key(held.name());
-    let value = run.encode();
-
-    let kv = held.kv();
-    let txn = kv.txn().when(when::changed(&key, when::Is::Equal, mod_revision)).then(kv.put(&key, value));
-    let outcome = txn.commit().await.map_err(|error| explain_denial(error, held.name()))?;
-    Ok(outcome.succeeded)
-}
-
-/// Adds the key to a permission error, because the permission for a lock does not cover it.
-fn explain_denial(error: Error, name: &str) -> Error {
-    let Error::Refused { code: code @ Code::PermissionDenied, reason, text } = error else { return error };
-    let text = format!(
-        "{text}: the job needs read and write permission for the key {}; grant it with `tenure grant USER \
-         job NAME`",
-        Run::key(name)
-    );
-    Error::Refused { code, reason, text }
 }

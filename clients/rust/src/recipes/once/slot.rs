@@ -1,10 +1,8 @@
-//! Slots: the times that identify the runs of a job. Their rules are in [`tenure_recipes::job`].
+//! Slots: the times that identify the runs of a job. The server applies their rules.
 
 use std::time::Duration;
 
-use tenure_recipes::job::Slot;
-
-use crate::connection::clock::{seconds, unix_ms, whole_seconds};
+use crate::connection::clock::whole_seconds;
 
 /// The [`Error::reason`](crate::Error::reason) if a slot is too far ahead of the server's clock.
 pub const SLOT_IN_FUTURE: &str = "SLOT_IN_FUTURE";
@@ -17,10 +15,4 @@ pub const SLOT_IN_PAST: &str = "SLOT_IN_PAST";
 /// Unlike [`Once::triggered_at`](crate::Once::triggered_at), this makes no allowance for an early time.
 pub fn slot_at(unix_s: i64, period: Duration) -> i64 {
     unix_s.saturating_sub(unix_s.rem_euclid(whole_seconds(period).max(1)))
-}
-
-/// Returns the time until the slot ends by the wall clock, or `None` if it has no end.
-pub(super) fn remaining(slot: &Slot) -> Option<Duration> {
-    let now = Duration::from_millis(u64::try_from(unix_ms()).unwrap_or_default());
-    Some(seconds(slot.end?).saturating_sub(now))
 }

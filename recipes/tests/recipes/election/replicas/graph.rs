@@ -158,6 +158,14 @@ impl Election {
             Call::Deadline => {
                 let timer = self.store.keys().into_iter().find(|kv| kv.key.ends_with(b"/timer/deadline"));
                 self.expire(timer.expect("a switchover has a deadline").lease);
+
+                // A deposed leader confirms that it has stopped.
+                let token = self.view.term.as_ref().unwrap().token;
+                self.observe();
+                if self.view.vacant {
+                    let request = ElectionResignRequest { name: NAME.into(), token, ..Default::default() };
+                    self.run(async move |elections| elections.resign(&request).await.unwrap());
+                }
             }
         }
         self.observe();

@@ -64,6 +64,36 @@ fn each_revocation(delay_s: i64, check: impl Fn(&Fixture, &dyn Fn(bool))) {
 }
 
 #[test]
+fn successor_waits_for_a_revoked_holder_without_an_acquisition_id() {
+    for (kind, is_killed, acknowledges) in
+        KINDS.into_iter().flat_map(|kind| (0..4).map(move |case| (kind, case < 2, case % 2 == 0)))
+    {
+        let fixture = Fixture::with_sessions(&[1, 2]);
+        let is_untold = || {
+            fixture.run(|store| async move { revocation::is_untold(&store, &root(), 1, true).await }).unwrap()
+        };
+        let token = fixture.run(|store| kind.acquire(store, 1, 0)).unwrap().unwrap();
+        assert_eq!(fixture.run(|store| kind.acquire(store, 2, 1)), Ok(None));
+        assert!(!is_untold());
+
+        if is_killed {
+            fixture.run(|store| kill(store, 100, 1, false)).unwrap();
+        } else {
+            fixture.run(|store| kind.revoke(store, token, false)).unwrap();
+        }
+        fixture.run(|store| kind.release(store, token + 1)).unwrap();
+        assert_eq!(waiter_after(&fixture, 2), State::Waiting, "{kind:?}");
+        assert!(is_untold());
+
+        if acknowledges {
+            fixture.run(|store| kind.release(store, token)).unwrap();
+        }
+        assert_eq!(waiter_after(&fixture, if acknowledges { 0 } else { 70 }), State::Granted, "{kind:?}");
+        assert!(!is_untold());
+    }
+}
+
+#[test]
 fn successor_starts_when_the_revoked_holder_acknowledges() {
     each_revocation(0, |fixture, revoke| {
         revoke(false);
@@ -241,6 +271,7 @@ fn untracked_leader_learns_on_reconnect_that_it_was_deposed() {
 
     fixture.run(|store| Kind::Election.revoke(store, elected.token, false)).unwrap();
     assert!(matches!(first_event(), Event::Ended(ended) if ended.note == "stuck"));
+    fixture.run(|store| Kind::Election.release(store, elected.token)).unwrap();
     assert!(matches!(first_event(), Event::Elected(elected) if elected.epoch == 2));
 }
 

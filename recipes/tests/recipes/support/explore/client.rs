@@ -290,7 +290,12 @@ impl Gated {
     }
 
     async fn call(&self, request: Call) -> Reply {
-        poll_fn(|_| self.gate().next_response(&request).map_or(Poll::Pending, Poll::Ready)).await
+        poll_fn(|context| {
+            // A set of concurrent futures polls only those that were woken.
+            context.waker().wake_by_ref();
+            self.gate().next_response(&request).map_or(Poll::Pending, Poll::Ready)
+        })
+        .await
     }
 }
 

@@ -207,7 +207,7 @@ impl ModelStore {
         let before = self.get(&put.key);
         let kv = KeyValue {
             key: put.key.clone(),
-            value: put.value.clone(),
+            value: before.filter(|_| put.ignore_value).map_or(&put.value, |kv| &kv.value).clone(),
             create_revision: before.map_or(revision, |kv| kv.create_revision),
             mod_revision: revision,
             lease: if put.ignore_lease { before.map_or(0, |kv| kv.lease) } else { put.lease },
