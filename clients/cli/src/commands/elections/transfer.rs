@@ -87,9 +87,7 @@ impl Transfer {
                 }
                 Phase::Vacant => {
                     print_line("the leader's term has ended; waiting for the successor")?;
-                    // Only a leader with an acquisition ID confirms that it has stopped.
                     if let Some(leader) = &leader
-                        && leader.acquisition_id != 0
                         && !self.skip_delay
                         && (self.force || quorum == 0)
                     {
