@@ -20,7 +20,6 @@ use super::elections::{ELECTIONS, Role};
 use super::instances::{DISTINCT, POOL, SERVICES, instance_id};
 use super::jobs::JOBS;
 use super::locks::LOCKS;
-use super::scripts;
 
 /// Time after which the operator gives up on an action, which may still take effect.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -98,9 +97,11 @@ async fn intervene(context: &Context) -> Result<(), Error> {
 }
 
 async fn break_lock(context: &Context, skip_delay: bool) -> Result<(), Error> {
-    let names: Vec<&str> =
-        LOCKS.into_iter().chain([scripts::LOCK; 2]).chain(JOBS.iter().map(|job| job.name)).collect();
-    let name = names[context.below(names.len() as u64) as usize];
+    let names: Vec<&str> = LOCKS.into_iter().chain(JOBS.iter().map(|job| job.name)).collect();
+    break_holder(context, names[context.below(names.len() as u64) as usize], skip_delay).await
+}
+
+pub async fn break_holder(context: &Context, name: &str, skip_delay: bool) -> Result<(), Error> {
     let holders = context.client.lock(name).inspect().await?.holders;
     let Some(token) = context.choose(&holders).map(|holder| holder.token) else { return Ok(()) };
 

@@ -14,10 +14,11 @@ use tenure_proto::tenure::v1::{
 use tokio::time::{Instant, timeout};
 
 use super::context::Context;
+use super::operator;
 use super::record::{Holding, Mode};
 use crate::journal::Moment;
 
-pub const LOCK: &str = "script";
+const LOCK: &str = "script";
 const TTL_S: i64 = 2;
 /// The part of the TTL that is certain despite clock drift.
 const CERTAIN: Duration = Duration::from_millis(1_900);
@@ -42,7 +43,7 @@ async fn open(context: &Context) -> Option<i64> {
     Some(response.into_inner().session?.id)
 }
 
-/// Waits for the lock, and works between the renewals. Returns the token, if there was one.
+/// Waits for the lock, which it sometimes breaks, and works between the renewals. Returns the token, if there was one.
 async fn hold(context: &Context, session: i64) -> Option<i64> {
     let requested = context.journal.moment();
     let mut grant = None;
@@ -52,10 +53,18 @@ async fn hold(context: &Context, session: i64) -> Option<i64> {
         if grant.is_none() {
             grant = timeout(CALL_TIMEOUT, acquire(context, session)).await.ok().flatten();
         }
+        if grant.is_none() && context.one_in(3) {
+            let _ = timeout(CALL_TIMEOUT, operator::break_holder(context, LOCK, false)).await;
+        }
 
         let sent = Instant::now();
-        if timeout(CALL_TIMEOUT, renew(context, session)).await != Ok(Some(true)) {
-            break;
+        match timeout(CALL_TIMEOUT, renew(context, session)).await {
+            Ok(Some(true)) => {}
+            Ok(Some(false)) => break,
+            Ok(None) | Err(_) => {
+                context.pause(50).await;
+                continue;
+            }
         }
 
         let Some(grant) = &grant else { continue };
