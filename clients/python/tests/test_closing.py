@@ -4,62 +4,58 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import threading
 import time
-from typing import Callable
 
 import pytest
 from support import PATIENCE, Proxy, background, eventually, is_free
 
-from tenure import Client, Closed, Locked, Lost, Run, aio
+from tenure import Client, Closed, Lost, Run, aio
 from tenure.testing import FakeServer
 
 
-def check(held: Locked) -> None:
-    with pytest.raises(Lost, match="closed"):
-        held.check()
-
-
-def listen(held: Locked) -> None:
-    called = threading.Event()
-    held.on_lost(lambda _: called.set())
-    assert called.wait(PATIENCE)
-
-
-@pytest.mark.parametrize("look", [None, check, listen, lambda held: held.lost.wait()])
-def test_a_job_fails_only_if_it_has_seen_the_close(
-    db: Client, other: Client, name: str, look: Callable[[Locked], object] | None
+def test_a_job_that_close_has_asked_to_stop_fails_without_having_looked(
+    db: Client, other: Client, name: str
 ) -> None:
-    def job(held: Locked, _run: Run) -> None:
-        assert not held.lost.is_set()
-        db.close()
-        assert held.remaining
-        if look:
-            look(held)
-
-    with pytest.raises(Lost) if look else contextlib.nullcontext():
-        db.lock(name).once(job, per=3600)
-    assert other.lock(name).last_run().state == ("failed" if look else "succeeded")
+    with pytest.raises(Lost, match="closed"):
+        db.lock(name).once(lambda *_: db.close(), per=3600)
+    assert other.lock(name).last_run().state == "failed"
 
 
-@pytest.mark.parametrize(("seconds", "state"), [(0.1, "succeeded"), (PATIENCE, "failed")])
-def test_close_cancels_only_a_long_asyncio_job(other: Client, name: str, seconds: float, state: str) -> None:
+def test_close_cancels_an_asyncio_job_at_once(other: Client, name: str) -> None:
     async def main() -> None:
-        started = asyncio.Event()
+        db = aio.Client()
 
-        async def job(_held: aio.Locked, _run: Run) -> None:
-            started.set()
-            with contextlib.suppress(asyncio.CancelledError):
-                await asyncio.sleep(seconds)
+        async def job(held: aio.Locked, _run: Run) -> None:
+            closing.append(asyncio.create_task(db.close()))
+            with pytest.raises(asyncio.CancelledError):
+                await asyncio.sleep(1)
+            assert held.remaining
 
-        async with aio.Client() as db:
-            task = asyncio.create_task(db.lock(name).once(job, per=3600))
-            await asyncio.wait_for(started.wait(), PATIENCE)
-        with pytest.raises(Lost) if state == "failed" else contextlib.nullcontext():
-            await task
+        with pytest.raises(Lost, match="closed"):
+            await db.lock(name).once(job, per=3600)
+        await closing[0]
 
+    closing: list[asyncio.Task[None]] = []
     asyncio.run(main())
-    assert other.lock(name).last_run().state == state
+    assert other.lock(name).last_run().state == "failed"
+
+
+def test_a_block_that_obeys_close_ends_normally(db: Client, name: str) -> None:
+    with db.lock(name) as held:
+        db.close()
+        assert held.lost.wait(PATIENCE) and held.remaining
+
+
+def test_a_handle_can_be_released_while_close_waits_for_a_block(db: Client, other: Client, name: str) -> None:
+    handle = db.lock(f"{name}/handle").acquire()
+    with db.lock(name):
+        closing = background(db.close)
+        assert handle.lost.wait(PATIENCE)
+        assert not is_free(other, f"{name}/handle")
+
+        handle.release()
+        assert is_free(other, f"{name}/handle")
+    closing.result(PATIENCE)
 
 
 def test_close_keeps_what_a_block_needs_until_it_ends(proxy: Proxy, other: Client, name: str) -> None:
@@ -73,7 +69,7 @@ def test_close_keeps_what_a_block_needs_until_it_ends(proxy: Proxy, other: Clien
         db.close()
 
         assert isinstance(watch.exception(PATIENCE), Closed)
-        assert isinstance(waiter.exception(PATIENCE), Lost)
+        assert isinstance(waiter.exception(PATIENCE), Closed)
         assert other.lock(f"{name}/inner").check_token(inner.token) and other.kv.get(name)
 
     eventually(lambda: not proxy.connections)

@@ -49,7 +49,7 @@ def test_close_ends_everything(proxy, other, name):
     held.release()
     assert is_free(other, name)
     assert not (other.kv.get(name) or other.resolve(name).all or other.election(name).leader())
-    assert isinstance(waiter.exception(PATIENCE), Lost)
+    assert isinstance(waiter.exception(PATIENCE), Closed)
     assert isinstance(watch.exception(PATIENCE), Closed)
     assert leading.result(PATIENCE) is None
     eventually(lambda: not proxy.connections)

@@ -126,8 +126,7 @@ class Client:
 
         `with` blocks are asked to stop through `check` and `lost`, and this call waits up to 5 s for those
         of other threads. Their grants are renewed until they end. An unreleased handle is left to expire.
-        A block that has seen the request raises `Lost` at its end. A later call reopens the client, unless
-        it was shut down.
+        A running job is recorded as failed. A later call reopens the client, unless it was shut down.
         """
         if _can_wait():
             run(self._client._scopes.close(threading.current_thread()))

@@ -17,7 +17,7 @@ from ._latch import schedule
 from ._loop import call, can_run, end_daemon_at_exit, run
 from ._recipes.election import Retry
 from ._recipes.held import Block, Holding, enclosing, find_block, innermost, refusal_for
-from ._recipes.once import OnceResult, check_function
+from ._recipes.once import OnceResult, check_function, check_result
 from ._recipes.once_record import Run
 from ._statement import Entry, WatchedExit, end_soon, entry_for, unwatch
 from .errors import Busy, Lost
@@ -62,7 +62,7 @@ class Held:
 
     @property
     def lost(self) -> _LostEvent:
-        """Set once the grant has ended, or the client is being closed."""
+        """Set after a loss or a request to stop."""
         # Created on demand, as setting it costs the loop a wakeup. Threads that race get the same one.
         if not self._lost:
             self._lost.append(_LostEvent(self._acquisition))
@@ -75,11 +75,11 @@ class Held:
 
     def check(self) -> None:
         """Raise `Lost` after a loss or a request to stop. Sends nothing, so call it before each such step."""
-        self._acquisition.check_notice()
+        self._acquisition.check_stop_request()
 
     def on_lost(self, callback: Callable[[str], object]) -> None:
         """Call `callback` with the reason once `lost` is set, in another thread."""
-        self._acquisition.notice.on_set(threaded(callback))
+        self._acquisition.stop_request.on_set(threaded(callback))
 
     def _listen(self, callback: Callable[[str], object]) -> None:
         listener = threaded(callback)
@@ -245,7 +245,7 @@ class Lock(_Holding[Locked]):
                     # This thread may have been paused since the write.
                     grant.check()
                     value = call_to_completion(function, held, job.run)
-                    grant.check_job_result()
+                    check_result(grant)
                 except BaseException as error:
                     if can_run():
                         run(job.finish(grant, error))

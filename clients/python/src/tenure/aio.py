@@ -127,8 +127,8 @@ class Client:
     async def close(self) -> None:
         """End everything that this client holds, runs or waits for, and close its connections.
 
-        Blocks that hold a grant are cancelled first, scheduled jobs only after 2.5 s. This call waits up to
-        5 s more for them. Their grants are renewed until they end. An unreleased handle is left to expire.
+        Blocks that hold a grant are cancelled, and this call waits up to 5 s for them. Their grants are
+        renewed until they end. An unreleased handle is left to expire. A running job is recorded as failed.
         A later call reopens the client, unless it was shut down.
         """
         await self._scopes.close(asyncio.current_task())

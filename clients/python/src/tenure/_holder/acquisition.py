@@ -15,7 +15,7 @@ from .._callbacks import log, on_loop
 from .._connection.backoff import Backoff
 from .._connection.options import ATTEMPT_TIMEOUT
 from .._connection.responses import Message, revision_of
-from .._latch import Interrupted, Latch, Notice, schedule, unless, wait_any
+from .._latch import Interrupted, Latch, schedule, unless, wait_any
 from ..errors import (
     Busy,
     Closed,
@@ -68,8 +68,6 @@ class Acquisition(abc.ABC):
         self.threads: set[asyncio.Future[Any]] = set()
         #: The grants of the blocks in which this one was acquired.
         self.around: list[Acquisition] = []
-        #: Seconds that a task gets to complete before closing cancels it.
-        self.cancel_delay = 0.0
         #: The application released the grant while it was valid.
         self.is_released = False
         self._is_revoked = False
@@ -80,10 +78,7 @@ class Acquisition(abc.ABC):
 
         #: The grant may no longer be relied on.
         self.loss = Latch()
-        #: Tells the application to stop, after a loss or at closing. Reading it counts as telling.
-        self.notice = Notice()
-        self.loss.on_set(self.notice.set)
-        #: The same event, for the library's own use.
+        #: Tells the application to stop. Unless it follows a loss, the grant stays valid.
         self.stop_request = Latch()
         self.loss.on_set(self.stop_request.set)
         #: The application's code has stopped, so the end may be acknowledged.
@@ -156,38 +151,21 @@ class Acquisition(abc.ABC):
             raise Lost(self.loss.reason)
 
     def should_stop(self) -> bool:
-        """Tell the application whether the grant has ended, or its client is being closed."""
-        return not self.remaining or bool(self.notice.reason)
+        """Return whether the grant has ended, or the application was asked to stop."""
+        return not self.remaining or bool(self.stop_request.reason)
 
-    def check_notice(self) -> None:
+    def check_stop_request(self) -> None:
         """Raise `Lost` if the application should stop."""
         self.check()
-        if self.notice.reason:
-            raise Lost(self.notice.reason)
-
-    def check_result(self) -> None:
-        """Raise `Lost` if code that has returned may have done only half of its work."""
-        if not self.is_released:
-            self.check()
-            if self.notice.was_seen:
-                raise Lost(self.notice.reason)
-
-    def check_job_result(self) -> None:
-        """Raise `Lost` as `check_result` does, and also after any request to stop by a shutdown."""
-        if self._is_shutting_down and not self.is_released:
-            self.check_notice()
-        self.check_result()
+        if self.stop_request.reason:
+            raise Lost(self.stop_request.reason)
 
     def on_error(self, error: BaseException) -> None:  # noqa: B027
         """Note the exception that has ended the grant's block. Safe to call from any thread."""
 
     def ask_to_stop(self) -> None:
         """Announce that the client is being closed. A grant that is in use stays valid."""
-        if self._is_shutting_down:
-            self.cancel_delay = 0.0
-
         if self.is_in_use:
-            self.notice.set(CLOSED)
             self.stop_request.set(CLOSED)
         else:
             self.loss.set(CLOSED)
@@ -399,7 +377,7 @@ async def acquire(
 ) -> _Kind:
     """Return an acquisition with a valid grant. After any failure, nothing stays held or queued.
 
-    Raise `Closed` once a shutdown sets `refusal`.
+    Raise `Closed` once the scope is closed, or a shutdown sets `refusal`.
     """
     if wait is not None and math.isnan(wait):
         raise ValueError("wait must be a number of seconds or None, got nan")
@@ -424,8 +402,8 @@ async def acquire(
             cause = scope.cluster.last_failure or "no response"
             raise (Unavailable if session is None else OutcomeUnknown)(f"{text}: {cause}") from None
         except Error as error:
-            if refusal.reason:
-                raise Closed(refusal.reason) from None
+            if closing := refusal.reason or scope.closed.reason:
+                raise Closed(closing) from None
             if _clock.now() >= outage_limit or not _may_pass(error, session):
                 raise
             log.warning("retrying a request for a lock or term: %s", error)

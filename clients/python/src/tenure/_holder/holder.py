@@ -207,11 +207,11 @@ class HolderSession(Session):
             await idle[0].ended.wait()
 
     async def wait_for_blocks(self, caller: object, grace: float) -> None:
-        """Give all blocks but those of `caller` `grace` seconds to end, counted from their cancellation."""
+        """Give all blocks but those of `caller` `grace` seconds to end."""
         give_up = _clock.now() + grace
         for acquisition in self.in_use:
             if acquisition.is_running and acquisition.runner is not caller:
-                await wait_any(acquisition.stopped, timeout=give_up + acquisition.cancel_delay - _clock.now())
+                await wait_any(acquisition.stopped, timeout=give_up - _clock.now())
 
     def stop_renewing(self) -> None:
         """Let the session end after its TTL."""

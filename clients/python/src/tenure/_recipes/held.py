@@ -27,7 +27,7 @@ class _Loss:
 
     async def __call__(self) -> str:
         """Wait for the loss, and return its reason."""
-        return await self._acquisition.notice.wait()
+        return await self._acquisition.stop_request.wait()
 
 
 class Held:
@@ -44,7 +44,7 @@ class Held:
         #: Keys and values, whose writes fail with `Stale` once the grant has ended.
         self.kv = Kv(acquisition.scopes, [guard["compare"] for guard in guards], acquisition.session.timeline)
         self.session: Session = acquisition.session
-        self.loss = acquisition.notice
+        self.loss = acquisition.stop_request
 
     @property
     def remaining(self) -> float:
@@ -53,11 +53,11 @@ class Held:
 
     def check(self) -> None:
         """Raise `Lost` after a loss or a request to stop. Sends nothing, so call it before each such step."""
-        self._acquisition.check_notice()
+        self._acquisition.check_stop_request()
 
     @property
     def lost(self) -> _Loss:
-        """True once the grant has ended or the client is being closed. `await held.lost()` waits for that."""
+        """True after a loss or a request to stop. `await held.lost()` waits for that."""
         return _Loss(self._acquisition)
 
     async def to_thread(self, function: Callable[..., _Value], /, *args: Any, **kwargs: Any) -> _Value:
@@ -128,44 +128,31 @@ class Block:
 
     def leave(self, error: BaseException | None) -> None:
         """End the block. Raise `Lost` if its grant was lost, unless the block failed by itself."""
-        if error is None:
-            self.acquisition.check_result()
-        else:
+        if error is not None:
             self.acquisition.on_error(error)
+        elif not self.acquisition.is_released:
+            self.acquisition.check()
 
 
 class _TaskBlock(Block):
-    """An `async with` block, which is cancelled after a loss or `close`, as by `asyncio.timeout`."""
+    """An `async with` block, which is cancelled after a loss or a request to stop, as by `asyncio.timeout`."""
 
     def __init__(self, acquisition: Acquisition, handle: object) -> None:
         super().__init__(acquisition, handle)
         self._task: Any = acquisition.runner
         self._earlier_cancellations = self._task.cancelling() if hasattr(self._task, "cancelling") else 0
         self._was_cancelled = False
-        self._timer: asyncio.TimerHandle | None = None
-        self._subscriptions = [
-            latch.on_set(lambda _: schedule(acquisition.cluster.loop, self._on_stop_request))
-            for latch in (acquisition.stop_request, acquisition.loss)
-        ]
-
-    def _on_stop_request(self) -> None:
-        acquisition = self.acquisition
-        if acquisition.cancel_delay and not acquisition.loss.reason:
-            self._timer = acquisition.cluster.loop.call_later(acquisition.cancel_delay, self._cancel)
-        else:
-            self._cancel()
+        self._unsubscribe = acquisition.stop_request.on_set(
+            lambda _: schedule(acquisition.cluster.loop, self._cancel)
+        )
 
     def _cancel(self) -> None:
         released_itself = self.acquisition.is_released and not self.acquisition.is_running
-        if self.key in _active and not released_itself and not self._was_cancelled:
-            self.acquisition.notice.was_seen = True
+        if self.key in _active and not released_itself:
             self._was_cancelled = self._task.cancel()
 
     def leave(self, error: BaseException | None) -> None:
-        for unsubscribe in self._subscriptions:
-            unsubscribe()
-        if self._timer is not None:
-            self._timer.cancel()
+        self._unsubscribe()
 
         is_only_cause = self._was_cancelled
         if self._was_cancelled and hasattr(self._task, "uncancel"):
@@ -173,7 +160,7 @@ class _TaskBlock(Block):
 
         super().leave(error)
         if is_only_cause and isinstance(error, asyncio.CancelledError):
-            self.acquisition.check_notice()
+            self.acquisition.check_stop_request()
 
 
 def _blocks() -> list[Block]:

@@ -18,13 +18,13 @@ from .._clock import Duration
 from .._connection.options import ATTEMPT_TIMEOUT
 from .._connection.responses import Message
 from .._holder.acquisition import HELD_TOO_LONG, STOP_GRACE, Acquisition, acquire
-from .._holder.holder import HolderSession, close_grace, with_identity
+from .._holder.holder import HolderSession, with_identity
 from .._holder.scope import Scopes
 from .._latch import wait_any
 from ..errors import Busy, Deadlock, Error, Lost, OutcomeUnknown, Unavailable
 from .held import Held, Holding, enclosing, refusal_for
 from .lock_info import LockInfo, busy, inspect_request, lock_info
-from .once import Job, OnceResult, check_function, last_run
+from .once import Job, OnceResult, check_function, check_result, last_run
 from .once_record import Run
 
 #: Seconds that a first request waits at the server, whose response is faster than a report.
@@ -123,7 +123,8 @@ class Lock(Holding[Locked]):
         `wait`, but not before 3 s. It then raises `Busy`, unless another caller is running the slot.
 
         Args:
-            function: The job. It is cancelled if the lock is lost.
+            function: The job. After a loss or a request to stop, it is cancelled, and has failed however
+                it returns.
             per: The period in whole seconds. Periods are counted from 1970, so days start at 00:00 UTC.
             slot: The scheduled time of this run, in Unix seconds or with a time zone. The default is
                 this machine's wall clock, rounded down to the period. A call that is a moment early
@@ -142,8 +143,6 @@ class Lock(Holding[Locked]):
         try:
             async with self._for_job(job) as held:
                 grant = held._acquisition
-                # Unlike other blocks, a job has an end of its own, which may be near.
-                grant.cancel_delay = close_grace(self._scopes.options.timeout) / 2
                 try:
                     if not await job.start(grant):
                         return OnceResult(False, job.run)
@@ -151,7 +150,7 @@ class Lock(Holding[Locked]):
                     pending = function(held, job.run)
                     # A plain function has done its work by now.
                     value = await pending if inspect.isawaitable(pending) else cast("_Value", pending)
-                    grant.check_job_result()
+                    check_result(grant)
                 except GeneratorExit:
                     raise
                 except BaseException as error:

@@ -334,11 +334,17 @@ def check_function(function: Callable[..., object], *, may_be_async: bool) -> No
         raise TypeError(f"{function!r} must accept two arguments, the grant and the run: {error}") from None
 
 
+def check_result(grant: Acquisition) -> None:
+    """Raise `Lost` if a job was asked to stop before it returned, as it may have done half of its work."""
+    if not grant.is_released:
+        grant.check_stop_request()
+
+
 def _describe(error: BaseException | None, grant: Acquisition) -> str | None:
     """Return the text for a failed job, or `None` for one that has succeeded."""
     is_clean_exit = isinstance(error, SystemExit) and error.code in (None, 0)
     if (is_clean_exit or isinstance(error, asyncio.CancelledError)) and grant.should_stop():
-        return f"lost: {grant.notice.reason}"
+        return f"lost: {grant.stop_request.reason}"
     if error is None:
         return None
     if is_clean_exit:
