@@ -69,8 +69,9 @@ class Job:
             self.emit("tick", until=now() + held.remaining)
             return
 
-        subscribe = held.on_handover if self.command["mode"] == "term" else held.on_release_requested
-        subscribe(lambda _: self.emit("asked"))
+        if not self.command["deaf"]:
+            subscribe = held.on_handover if self.command["mode"] == "term" else held.on_release_requested
+            subscribe(lambda _: self.emit("asked"))
 
         if self.command["freeze"] and not has_frozen.is_set():
             has_frozen.set()
@@ -146,6 +147,12 @@ class Job:
         try:
             if self.command["slot"]:
                 self.grant().once(self.hold_blocking, slot=self.command["slot"], retry=True)
+            elif self.command["bare"]:
+                held = self.grant().acquire()
+                try:
+                    self.hold_blocking(held)
+                finally:
+                    held.release()
             else:
                 with self.grant() as held:
                     self.hold_blocking(held)
@@ -159,6 +166,12 @@ class Job:
         try:
             if self.command["slot"]:
                 await self.grant().once(self.hold_async, slot=self.command["slot"], retry=True)
+            elif self.command["bare"]:
+                held = await self.grant().acquire()
+                try:
+                    await self.hold_async(held)
+                finally:
+                    await held.release()
             else:
                 async with self.grant() as held:
                     await self.hold_async(held)

@@ -13,7 +13,6 @@ from concurrent.futures import Future
 from subprocess import PIPE
 from typing import Any
 from urllib.parse import urlsplit
-from uuid import uuid4
 
 import pytest
 from support import PATIENCE, Member, Proxy, background, eventually, post, require
@@ -289,27 +288,6 @@ def test_loop_logs_any_exception_that_follows_a_loss_or_a_request_to_stop(
     ending = KeyError if event in ("loss", "handover") else type(None)
     assert type(running.exception(PATIENCE)) is ending
     assert "ChildProcessError: killed" in caplog.text
-
-
-def test_term_that_outlasts_a_received_handover_is_reported(db: Client, other: Client, name: str) -> None:
-    def fail_transfer() -> None:
-        request = {"name": name, "transfer_id": uuid4().hex, "to_candidate_id": "other", "deadline_s": 2}
-        with contextlib.suppress(json.JSONDecodeError):  # The response is a stream.
-            post("/v1/elections/transfer", **request)
-
-    def is_reported() -> bool:
-        return post("/v1/elections/leader", name=name)["term"].get("stopping", False)
-
-    with db.election(name).lead() as term:
-        background(lambda: other.election(name).lead(id="other").stand().resign())
-        eventually(db.election(name).candidates)
-
-        fail_transfer()
-        fail_transfer()
-        assert not is_reported()
-
-        term.on_handover(lambda _: None)
-        eventually(lambda: fail_transfer() or is_reported())
 
 
 @pytest.mark.parametrize("failed", [False, True])

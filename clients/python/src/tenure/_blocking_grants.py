@@ -116,7 +116,10 @@ class Term(Held):
         self.epoch = term.epoch
 
     def on_handover(self, callback: Callable[[str], object]) -> None:
-        """Call `callback` with the successor's ID, in another thread, when a switchover asks for it."""
+        """Call `callback` with the successor's ID, in another thread, when a switchover asks for it.
+
+        The leader must then resign. Without a callback, a handover is a request to stop, like a shutdown.
+        """
         self._listen(callback)
 
     def proclaim(self, value: str) -> None:

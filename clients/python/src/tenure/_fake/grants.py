@@ -214,6 +214,9 @@ class Grants(Keys):
         return {**state, "term": _term(queue.holders[0]) if queue.holders else {}}
 
     async def _v1_elections_update_candidate(self, request: Message) -> Message:
+        if "stopping_token" in request:
+            return {"outcome": "LEADING"}
+
         for place in self._elections[request["name"]].waiting:
             if (place.session, place.owner) != (request["session_id"], request["candidate_id"]):
                 continue

@@ -351,12 +351,11 @@ class Acquisition(abc.ABC):
             log.info("the holder of %s is asked to give it up", self.subject)
             for callback in self._listeners:
                 on_loop(callback, seen[1])
-        elif seen is None and self._request_seen and self._listeners and not self.loss.reason:
-            self._outlast_request()
+            self._on_request(seen[1])
         self._request_seen = seen
 
-    def _outlast_request(self) -> None:  # noqa: B027
-        """React to the end of a request that the listeners have received."""
+    def _on_request(self, detail: str) -> None:  # noqa: B027
+        """React to a new request to release or hand over, after the listeners."""
 
 
 _Kind = TypeVar("_Kind", bound=Acquisition)

@@ -15,14 +15,14 @@ from typing import Any, Callable
 from .. import _clock
 from .._callbacks import log
 from .._clock import Duration
-from .._connection.backoff import Backoff
+from .._connection.backoff import Backoff, despite_outage
 from .._connection.hints import is_denial
 from .._connection.responses import Message
 from .._connection.split import TWO_CLUSTERS
 from .._holder.acquisition import Acquisition, acquire
 from .._holder.holder import HolderSession, with_identity
 from .._holder.scope import Scope, Scopes
-from .._latch import Latch, wait_any
+from .._latch import Interrupted, Latch, schedule, unless, wait_any
 from .._warnings import warn, warn_if_dropped
 from ..errors import (
     Busy,
@@ -48,6 +48,7 @@ _PAUSE_MIN = 1.0
 _PAUSE_MAX = 5.0
 #: Seconds that the first reading of a rank may take even if the candidate's wait is shorter.
 _FIRST_READING_MIN = 2.0
+_RESIGNED = "it resigned"
 
 
 @dataclass(frozen=True)
@@ -295,8 +296,8 @@ class Term(Held):
     def on_handover(self, callback: Callable[[str], object]) -> None:
         """Call `callback` with the successor's ID when a planned switchover asks for it.
 
-        If the leader resigns in time, the successor leads in the same revision. If it takes longer, the
-        election is reported as vacant until it resigns.
+        The leader must then resign. Without a callback, a handover is a request to stop, like a shutdown.
+        If the leader resigns in time, the successor leads in the same revision.
         """
         self._acquisition.listen(callback)
 
@@ -319,7 +320,7 @@ class Term(Held):
     async def _resign(self, failed: bool, caller: object) -> None:
         if failed and self.remaining:
             self._acquisition.failure = "the work failed"
-        await self._acquisition.release("it resigned", caller)
+        await self._acquisition.release(_RESIGNED, caller)
 
 
 class Candidacy(Holding[Term]):
@@ -393,15 +394,29 @@ class _Campaign(Acquisition):
         unsubscribe = election._stopped.on_set(self.loss.set)
         self.stopped.on_set(lambda _: unsubscribe())
 
-    def _outlast_request(self) -> None:
-        self.cluster.spawn(self._report_stopping())
+        #: The leader was asked to stop or to hand over, which the server must learn.
+        self._stopping = Latch()
+        self._stopping.on_set(lambda _: schedule(self.cluster.loop, self._start_report))
+        self.stop_request.on_set(self._stopping.set)
+
+    def _on_request(self, detail: str) -> None:
+        request = self._stopping if self._listeners else self.stop_request
+        request.set(f"a handover to {detail or 'another candidate'} was requested")
+
+    def _start_report(self) -> None:
+        if self.token and not (self.stopped.reason or self.may_have_successor or self.cluster.is_closed):
+            self._spawn(self._report_stopping())
 
     async def _report_stopping(self) -> None:
         request = {"name": self.name, "stopping_token": self.token}
+        report = despite_outage(lambda: self.call("/v1/elections/update-candidate", request))
         try:
-            await self.call("/v1/elections/update-candidate", request)
-        except Error as error:
+            await unless(report, self.session.loss)
+        except Refused as error:
             log.warning("cannot report that the leader of %s is stopping: %s", self.subject, error)
+        except (Error, Interrupted):
+            # The term or the client has ended.
+            pass
 
     async def request(self, give_up: float) -> list[Message]:
         await self._take_turn(give_up)
@@ -430,7 +445,7 @@ class _Campaign(Acquisition):
         is_handing_over = self._request_seen is not None and self._listeners
         was_asked_to_stop = self.stop_request.reason or self._is_shutting_down or is_handing_over
         if was_asked_to_stop or not self.remaining:
-            has_resigned_unasked = self.is_released and not self.is_running and self._request_seen is None
+            has_resigned_unasked = self._stopping.reason == _RESIGNED and not self.is_running
             self.was_stopped = not has_resigned_unasked
         elif _is_failure(error):
             # The error's text may contain secrets.
