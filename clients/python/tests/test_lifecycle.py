@@ -18,7 +18,6 @@ from tenure import (
     Closed,
     Deadlock,
     Leader,
-    Lost,
     Refused,
     Stale,
     aio,

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import contextvars
 import functools
-import json
 import math
 import os
 import signal
@@ -16,7 +15,6 @@ import time
 from base64 import b64encode
 from collections.abc import Awaitable, Iterator
 from datetime import datetime, timezone
-from pathlib import Path
 from typing import Any, Callable
 
 import pytest
@@ -39,14 +37,11 @@ from tenure import (
 )
 from tenure._connection.cluster import Cluster
 from tenure._connection.responses import Message
-from tenure._recipes.once_record import encode_run
-from tenure._recipes.once_slot import Slot
 from tenure.testing import FakeServer
 
 HOUR = 3600
 #: In the past, so the server's clock allows it and no test crosses the end of a period.
 SLOT = 1_577_836_800
-SAMPLES = json.loads((Path(__file__).parents[2] / "conformance/once.json").read_bytes())
 
 #: The wall clock of the calling thread, and of the work that it hands to the client.
 clock: contextvars.ContextVar[float | None] = contextvars.ContextVar("clock", default=None)
@@ -142,8 +137,12 @@ def intercept(
     monkeypatch.setattr(Cluster, "call", call)
 
 
-def is_write(path: str, message: Message) -> bool:
-    return path == "/v3/kv/txn" and "compare" in message
+def is_write(path: str) -> bool:
+    return path in ("/v1/jobs/start", "/v1/jobs/finish")
+
+
+def record_start(name: str, token: int, slot: int = SLOT) -> None:
+    post("/v1/jobs/start", name=name, token=token, trigger={"slot": slot})
 
 
 def is_poll() -> bool:
@@ -157,8 +156,6 @@ def test_each_period_runs_once(once: Once, endpoints: str, db: Client, name: str
     assert (first.ran, first.value) == (True, (first.run.token, "started"))
     assert (first.run.slot, first.run.state, first.run.pid) == (SLOT, "succeeded", os.getpid())
     assert once(endpoints, name, at=SLOT + HOUR - 3) == OnceResult(False, first.run)
-    # The first run may have been started by hand.
-    assert once(endpoints, name).run.trigger_unix_ms == (SLOT + HOUR - 3) * 1000
 
     second = once(endpoints, name, at=SLOT + HOUR)
     assert (second.ran, second.run.attempt) == (True, 1)
@@ -335,7 +332,7 @@ def test_cancellation_during_a_write_leaves_a_true_record(
     tasks: list[asyncio.Task[Any]] = []
 
     async def handle(path: str, message: Message, send: Send) -> Message:
-        if is_write(path, message):
+        if is_write(path):
             writes.append(message)
             if len(writes) == write:
                 if is_executed:
@@ -358,7 +355,7 @@ def test_cancellation_during_a_write_leaves_a_true_record(
 
 
 def test_closing_during_the_first_read_does_not_reopen_the_client(proxy: Proxy, name: str) -> None:
-    proxy.hold_responses = ("/v3/kv/range",)
+    proxy.hold_responses = ("/v1/jobs/check",)
     db = Client(proxy.endpoint)
     result = background(lambda: db.lock(name).once(nothing, slot=SLOT))
     eventually(lambda: proxy.held)
@@ -393,47 +390,39 @@ def test_a_waiter_skips_while_the_simultaneous_host_still_holds_the_lock(
     with db.lock(name) as held:
         result = background(lambda: once(endpoints, name, per=None, slot=SLOT, wait=wait))
         eventually(lambda: db.lock(name).inspect().waiters)
-        started = Run(SLOT, token=held.token)
-        db.kv.put(f"once/{name}", encode_run(started))
+        record_start(name, held.token)
 
-        assert result.result(PATIENCE) == OnceResult(False, started)
+        assert result.result(PATIENCE) == OnceResult(False, last_run(db, name))
         assert not db.lock(name).inspect().waiters
 
 
-@pytest.mark.parametrize("state", ["running", "interrupted", "previous", "succeeded"])
-def test_the_record_is_read_again_after_a_timeout(
-    once: Once, server: FakeServer, fake: Client, monkeypatch: pytest.MonkeyPatch, state: str
+@pytest.mark.parametrize("slot", [SLOT, SLOT - HOUR])
+def test_the_slot_is_checked_again_after_a_timeout(
+    once: Once, endpoints: str, db: Client, name: str, monkeypatch: pytest.MonkeyPatch, slot: int
 ) -> None:
-    async def handle(path: str, message: Message, send: Send) -> Message:
-        # The record appears after the first read, and polls fail.
-        if is_poll():
-            raise OutcomeUnknown("cut by the test")
-        response = await send()
-        if path == "/v3/kv/range":
-            await asyncio.to_thread(fake.kv.put, "once/job", encode_run(record))
-        return response
-
     monkeypatch.setattr("tenure._recipes.once._WAIT_MIN", 0.1)
-    intercept(monkeypatch, handle)
-    with fake.lock("job") as held:
-        record = {
-            "running": Run(SLOT, token=held.token),
-            "interrupted": Run(SLOT, token=held.token + 1),
-            "previous": Run(SLOT - HOUR, token=held.token),
-            "succeeded": Run(SLOT, state="succeeded"),
-        }[state]
+    with db.lock(name) as held:
+        record_start(name, held.token, slot)
+        result = background(lambda: once(endpoints, name, wait=0, retry=True))
 
-        if state in ("running", "succeeded"):
-            assert elsewhere(once, server.endpoint, "job", wait=0, retry=True) == OnceResult(False, record)
+        if slot == SLOT:
+            assert result.result(PATIENCE) == OnceResult(False, last_run(db, name))
         else:
-            with pytest.raises(Busy):
-                elsewhere(once, server.endpoint, "job", wait=0, retry=True)
+            assert isinstance(result.exception(PATIENCE), Busy)
 
 
-def test_attempts_are_counted_from_any_record(fake: Client) -> None:
-    for stored, expected in ((-1, 2), (0, 2), (2, 3), (2**63 - 1, 2**63 - 1)):
-        fake.kv.put("once/job", encode_run(Run(SLOT, state="failed", attempt=stored)))
-        assert fake.lock("job").once(nothing, slot=SLOT, retry=True).run.attempt == expected
+def test_a_waiter_outlasts_an_outage_at_the_start(
+    once: Once, endpoints: str, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    outage = [OutcomeUnknown("cut by the test")] * 3
+
+    async def handle(_path: str, _message: Message, send: Send) -> Message:
+        if outage:
+            raise outage.pop()
+        return await send()
+
+    intercept(monkeypatch, handle)
+    assert once(endpoints, name).ran
 
 
 @pytest.mark.parametrize("is_executed", [False, True])
@@ -445,7 +434,7 @@ def test_lost_and_late_writes_change_nothing(
 
     async def handle(path: str, message: Message, send: Send) -> Message:
         # The first copy of the start is lost. So is that of the result, and then the start arrives late.
-        if not is_write(path, message) or len(writes) > len(starts):
+        if not is_write(path) or len(writes) > len(starts):
             return await send()
         writes.append(send)
         if is_executed:
@@ -460,20 +449,6 @@ def test_lost_and_late_writes_change_nothing(
     assert (len(writes), len(starts), result.run.attempt) == (2, 1, 1)
     assert last_run(db, name) == result.run
     assert [pair.version for pair in db.kv.list(f"once/{name}")] == [2]
-
-
-def test_a_changed_key_is_judged_again(
-    once: Once, server: FakeServer, fake: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    edited = Run(SLOT, host="operator", state="succeeded")
-
-    async def handle(path: str, message: Message, send: Send) -> Message:
-        if is_write(path, message):
-            await asyncio.to_thread(fake.kv.put, "once/job", encode_run(edited))
-        return await send()
-
-    intercept(monkeypatch, handle)
-    assert once(server.endpoint, "job") == OnceResult(False, edited)
 
 
 def test_a_lost_grant_leaves_the_record_of_its_successor(
@@ -500,10 +475,10 @@ def test_a_pause_during_a_write_prevents_the_start_but_keeps_the_result(
     starts: list[Run] = []
 
     async def handle(path: str, message: Message, send: Send) -> Message:
-        if is_write(path, message) and starts:
+        if is_write(path) and starts:
             await asyncio.to_thread(server.advance, HOUR)
         response = await send()
-        if is_write(path, message) and not has_run:
+        if is_write(path) and not has_run:
             await asyncio.to_thread(server.advance, HOUR)
         return response
 
@@ -514,14 +489,14 @@ def test_a_pause_during_a_write_prevents_the_start_but_keeps_the_result(
         with pytest.raises(Lost):
             once(server.endpoint, "job", lambda _, run: starts.append(run))
     assert len(starts) == has_run
-    assert "cannot record the result of the job in once/job" in caplog.text
+    assert not has_run or "cannot record the result of job job" in caplog.text
 
 
-@pytest.mark.parametrize("stop_at", range(1, 12))
+@pytest.mark.parametrize("stop_at", range(1, 8))
 def test_no_period_starts_twice_wherever_a_caller_stops(
     once: Once, server: FakeServer, monkeypatch: pytest.MonkeyPatch, stop_at: int
 ) -> None:
-    """A caller stops before or after one of its five requests, or in its job.
+    """A caller stops before or after one of its three requests, or in its job.
 
     It loses its lock, and two others with different clocks call. To them it looks killed; then it
     continues as after a pause.
@@ -545,7 +520,7 @@ def test_no_period_starts_twice_wherever_a_caller_stops(
             others(60, 3000)
 
     async def handle(path: str, message: Message, send: Send) -> Message:
-        if clock.get() != own_clock or is_poll() or not path.startswith(("/v3/kv/", "/v1/locks/inspect")):
+        if clock.get() != own_clock or is_poll() or not path.startswith("/v1/jobs/"):
             return await send()
         await asyncio.shield(stop())
         response = await send()
@@ -568,8 +543,8 @@ def test_no_period_starts_twice_wherever_a_caller_stops(
         future.result(PATIENCE)
 
     assert len(points) >= stop_at
-    # Point 8 lies between the recorded start and the job, where a loss can cost the run.
-    assert slots == [SLOT] or (slots == [] and stop_at == 8)
+    # Point 4 lies between the recorded start and the job, where a loss can cost the run.
+    assert slots == [SLOT] or (slots == [] and stop_at == 4)
     before = slots.copy()
     others(3300, 3660, 3900)
     assert slots == [*before, SLOT + HOUR]
@@ -593,7 +568,7 @@ def test_a_killed_process_keeps_its_slot_until_a_retry(endpoints: str, db: Clien
     assert (retried.ran, retried.run.attempt) == (True, skipped.run.attempt + 1)
 
 
-def test_the_error_names_the_key_that_a_user_may_not_access(once: Once, member: Member) -> None:
+def test_a_user_needs_only_the_lock_and_the_record(once: Once, member: Member) -> None:
     member.start("--bcrypt-cost=4")
     for user in ("root", "none", "READ", "READWRITE"):
         post("/v3/auth/user/add", member.endpoint, name=user, password="example")
@@ -606,80 +581,36 @@ def test_the_error_names_the_key_that_a_user_may_not_access(once: Once, member: 
     post("/v3/auth/enable", member.endpoint)
 
     for user in ("none", "READ"):
-        with pytest.raises(Refused, match=r"once/job.*read and write permission"):
+        with pytest.raises(Refused, match="permission denied"):
             once(member.endpoint, "job", user=f"{user}:example")
     assert once(member.endpoint, "job", user="READWRITE:example").ran
 
 
-def test_the_record_has_the_shared_format(fake: Client) -> None:
-    written = json.dumps(SAMPLES["written"], separators=(",", ":"), ensure_ascii=False)
-    fake.kv.put("once/job", written)
-    run = fake.lock("job").once(nothing, slot=SLOT).run
-    assert run == Run(**SAMPLES["written"])
-    assert encode_run(run) == written.encode()
-
-    for value in SAMPLES["readable"]:
-        fake.kv.put("once/job", value)
-        assert fake.lock("job").once(nothing, slot=SLOT).run.slot == 1798236000
-    for value in [*SAMPLES["unreadable"], b"\xff", "[" * 10_000]:
-        fake.kv.put("once/job", value)
-        for retry in (False, True):
-            with pytest.raises(Refused, match=r"once/job.*deleting the key resets the job") as refusal:
-                fake.lock("job").once(nothing, slot=SLOT, retry=retry)
-            assert refusal.value.reason == "INVALID_RUN"
-
-
-@pytest.mark.parametrize("vector", SAMPLES["slots"], ids=lambda vector: vector["case"])
-def test_slots_match_the_shared_vectors(vector: Message) -> None:
-    trigger = vector["trigger"]
-    slot = Slot(trigger["unix_ms"], trigger["period_s"], None, trigger.get("time_zone"))
-    assert (slot.start, slot.end) == (vector["slot"], vector["end"])
-
-
-def test_decisions_match_the_shared_vectors(
-    once: Once, server: FakeServer, fake: Client, caplog: pytest.LogCaptureFixture
+def test_the_server_receives_the_settings(
+    once: Once, endpoints: str, db: Client, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def decide(unix_ms: int, period_s: int, **settings: Any) -> str:
-        caplog.clear()
-        try:
-            if once(server.endpoint, "job", at=unix_ms / 1000, per=period_s, **settings).ran:
-                return "due"
-        except Refused as error:
-            return "refused" if error.reason == "SLOT_IN_PAST" else error.reason
-        return "warned" if "another period" in caplog.text else "skipped"
+    run = once(endpoints, name, per=24 * HOUR, time_zone="Asia/Tokyo", overdue_after=1.5).run
+    assert (run.slot, run.time_zone) == (SLOT - 9 * HOUR, "Asia/Tokyo")
+    assert run.last_success_unix_ms == run.finished_unix_ms is not None
+    assert int(post("/v1/jobs/inspect", name=name)["run"]["overdue_unix_ms"]) == run.started_unix_ms + 2000
 
-    for vector in SAMPLES["decisions"]:
-        fake.kv.put("once/job", json.dumps(vector["record"]))
-        assert decide(**vector["trigger"]) == vector["outcome"], vector["case"]
+    assert not once(endpoints, name, per=7 * 24 * HOUR).ran
+    assert "another period" in caplog.text
 
 
-def test_the_record_keeps_the_settings_and_the_last_success(
-    once: Once, server: FakeServer, fake: Client
-) -> None:
-    first = once(server.endpoint, "job").run
-    settings = {"time_zone": "Asia/Tokyo", "overdue_after": 1.5, "retry": True}
-    for follows_failure in (False, True):
-        with pytest.raises(KeyError):
-            once(server.endpoint, "job", raising(KeyError()), at=SLOT + HOUR, **settings)
-        run = last_run(fake, "job")
-        assert (run.last_success_unix_ms, run.follows_failure) == (first.finished_unix_ms, follows_failure)
-        assert (run.time_zone, run.overdue_after_s) == ("Asia/Tokyo", 2)
-
-    extended = json.dumps(SAMPLES["extended"], separators=(",", ":"))
-    fake.kv.put("once/job", extended)
-    assert encode_run(last_run(fake, "job")) == extended.encode()
+def test_the_server_refuses_unknown_time_zones_and_periods_in_milliseconds(db: Client, name: str) -> None:
+    with pytest.raises(Refused, match="Europe/London"):
+        db.lock(name).once(nothing, per=HOUR, time_zone="London")
+    with pytest.raises(Refused, match="366 days"):
+        db.lock(name).once(nothing, per=86_400_000)
 
 
-def test_an_unknown_time_zone_is_refused(fake: Client) -> None:
-    for name in ("", "London", "Europe", "localtime"):
-        with pytest.raises(ValueError, match="Europe/London"):
-            fake.lock("job").once(nothing, per=HOUR, time_zone=name)
+def test_the_fake_server_refuses_time_zones(fake: Client) -> None:
+    with pytest.raises(Refused, match="use TestServer"):
+        fake.lock("job").once(nothing, per=HOUR, time_zone="Europe/London")
 
 
-def test_wrong_units_and_types_are_explained(fake: Client, caplog: pytest.LogCaptureFixture) -> None:
-    fake.lock("job").once(nothing, per=86_400_000)
-    assert "1000 days" in caplog.text
-
+def test_wrong_types_are_explained(fake: Client) -> None:
     mistakes: list[Any] = [{"per": "1h"}, {"slot": "2026-12-01"}, {"per": HOUR, "overdue_after": "never"}]
     for settings in mistakes:
         with pytest.raises(TypeError, match="seconds"):

@@ -16,8 +16,7 @@ from ._recipes.election import Candidate
 from ._recipes.kv import Change, Compare, Delete, Get, Key, Listing, Pair, Put, TxnResult
 from ._recipes.lock_info import Contender, LockInfo
 from ._recipes.observer import Event, Leader
-from ._recipes.once import OnceResult
-from ._recipes.once_record import Run
+from ._recipes.once import OnceResult, Run
 from ._recipes.resolver import Instance
 from .errors import (
     Busy,

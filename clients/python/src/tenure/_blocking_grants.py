@@ -17,8 +17,7 @@ from ._latch import schedule
 from ._loop import call, can_run, end_daemon_at_exit, run
 from ._recipes.election import Retry
 from ._recipes.held import Block, Holding, enclosing, find_block, innermost, refusal_for
-from ._recipes.once import OnceResult, check_function, check_result
-from ._recipes.once_record import Run
+from ._recipes.once import OnceResult, Run, check_function, check_result, trigger_of
 from ._statement import Entry, WatchedExit, end_soon, entry_for, unwatch
 from .errors import Busy, Lost
 
@@ -234,7 +233,7 @@ class Lock(_Holding[Locked]):
         cannot be interrupted if the lock is lost, so it must check the grant.
         """
         check_function(function, may_be_async=False)
-        job = self._lock._job(per, slot, retry, time_zone, overdue_after)
+        job = self._lock._job(trigger_of(per, slot, retry, time_zone, overdue_after))
         if run(job.is_skipped_early(refusal_for(self._lock._scopes, threading.current_thread()))):
             return OnceResult(False, job.run)
 

@@ -25,8 +25,7 @@ from ._recipes.kv import Change, Compare, Delete, Get, Key, Kv, Listing, Pair, P
 from ._recipes.lock import Lock, Locked, Names
 from ._recipes.lock_info import Contender, LockInfo
 from ._recipes.observer import Event, Leader
-from ._recipes.once import OnceResult
-from ._recipes.once_record import Run
+from ._recipes.once import OnceResult, Run
 from ._recipes.registry import Registered, registration
 from ._recipes.resolver import Instance, Resolver
 

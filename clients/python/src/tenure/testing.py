@@ -10,9 +10,9 @@
             server.advance(60)  # Nobody has renewed the lock for a minute.
             held.check()        # Raises Lost.
 
-It has keys, leases, locks, elections and the registry in the simplest form that behaves the same: one
-member, nothing on disk, and no time but what `advance` lets pass. After `break_lock` or `depose`, the
-holder's next `check` fails.
+It has keys, leases, locks, jobs, elections and the registry in the simplest form that behaves the same:
+one member, nothing on disk, no time zones, and no time but what `advance` lets pass. After `break_lock` or
+`depose`, the holder's next `check` fails.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ from typing import Callable, Union
 
 from . import _clock
 from ._connection.responses import Message
-from ._fake.grants import Grants, _Queue
+from ._fake.grants import _Queue
+from ._fake.jobs import Jobs
 from ._fake.keys import Refusal
 from ._fake.registry import Registry
 from ._loop import call, run
@@ -38,7 +39,7 @@ _Answer = Union[Message, AsyncGenerator[Message, None]]
 _HEARTBEAT = 2.0
 
 
-class FakeServer(Grants, Registry):
+class FakeServer(Jobs, Registry):
     """A server on a free port of this machine. Use it with `with`."""
 
     def __init__(self) -> None:

@@ -51,6 +51,8 @@ _STREAM_HEADERS = "Grpc-Metadata-Hasleader: true\r\nGrpc-Metadata-Tenure-Heartbe
 _STATELESS = {
     "/v1/elections/history",
     "/v1/elections/leader",
+    "/v1/jobs/check",
+    "/v1/jobs/inspect",
     "/v1/locks/check-token",
     "/v1/locks/inspect",
     "/v1/registry/register",

@@ -8,7 +8,6 @@ from base64 import b64encode
 from collections.abc import AsyncGenerator
 from dataclasses import dataclass, field
 
-from .. import _clock
 from .._connection.responses import Message
 from .keys import Keys, Refusal
 
@@ -21,7 +20,6 @@ class _Place:
     owner: str
     request: Message
     token: int = 0
-    since_unix_ms: int = 0
     ended: str = ""
     note: str = ""
     release_requested: Message | None = None
@@ -157,7 +155,6 @@ class Grants(Keys):
                     queue.epoch += 1
                     place.epoch, place.value = queue.epoch, str(place.request.get("value", ""))
                 place.token = self._revision + 1
-                place.since_unix_ms = int(_clock.wall() * 1000)
                 self._apply(functools.partial(self._write, _guard_key(place), "", 0))
         self._notify()
 
@@ -292,10 +289,7 @@ def _state(places: list[_Place]) -> Message:
 
 
 def _listed(places: list[_Place]) -> list[Message]:
-    return [
-        {**place.request, "id": place.owner, "token": place.token, "since_unix_ms": place.since_unix_ms}
-        for place in places
-    ]
+    return [{**place.request, "id": place.owner, "token": place.token} for place in places]
 
 
 def _guard_key(place: _Place) -> bytes:

@@ -135,7 +135,7 @@ class Block:
 
 
 class _TaskBlock(Block):
-    """An `async with` block, which is cancelled after a loss or a request to stop, as by `asyncio.timeout`."""
+    """An `async with` block, which a loss or a request to stop cancels, as `asyncio.timeout` does."""
 
     def __init__(self, acquisition: Acquisition, handle: object) -> None:
         super().__init__(acquisition, handle)

@@ -24,8 +24,7 @@ from .._latch import wait_any
 from ..errors import Busy, Deadlock, Error, Lost, OutcomeUnknown, Unavailable
 from .held import Held, Holding, enclosing, refusal_for
 from .lock_info import LockInfo, busy, inspect_request, lock_info
-from .once import Job, OnceResult, check_function, check_result, last_run
-from .once_record import Run
+from .once import Job, OnceResult, Run, check_function, check_result, last_run, trigger_of
 
 #: Seconds that a first request waits at the server, whose response is faster than a report.
 _FIRST_WAIT = 1.0
@@ -135,7 +134,7 @@ class Lock(Holding[Locked]):
                 never. By default, a whole period must pass without a run.
         """
         check_function(function, may_be_async=True)
-        job = self._job(per, slot, retry, time_zone, overdue_after)
+        job = self._job(trigger_of(per, slot, retry, time_zone, overdue_after))
         if await job.is_skipped_early(refusal_for(self._scopes, asyncio.current_task())):
             return OnceResult(False, job.run)
 
@@ -190,28 +189,11 @@ class Lock(Holding[Locked]):
             raise ValueError(f"this call needs exactly one lock name, got {self.names}")
         return self.names[0]
 
-    def _job(
-        self,
-        per: Duration | None,
-        slot: float | datetime | None,
-        retry: bool,
-        time_zone: str | None,
-        overdue_after: Duration | None,
-    ) -> Job:
+    def _job(self, trigger: Message) -> Job:
         name = self._only_name()
         if self._specs[0]["mode"] != "LOCK_MODE_EXCLUSIVE":
             raise ValueError(f"once needs an exclusive lock, but {name} is shared or has permits")
-        period = None if per is None else _clock.to_seconds(per)
-        return Job(
-            self._scopes,
-            name,
-            period,
-            slot,
-            retry,
-            wait=self._wait,
-            time_zone=time_zone,
-            overdue_after=overdue_after,
-        )
+        return Job(self._scopes, name, trigger, self._wait)
 
     def _for_job(self, job: Job) -> Lock:
         """Return a copy that waits only while the job's slot is due."""

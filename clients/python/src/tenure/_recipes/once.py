@@ -1,4 +1,4 @@
-"""Jobs that start at most once per period: the steps that the blocking and the asyncio client share."""
+"""Jobs that start at most once per slot. The server's Jobs service decides what is due."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ import os
 import signal
 import socket
 import traceback
-from collections.abc import Coroutine, Iterator
-from dataclasses import dataclass
-from datetime import datetime
+from collections.abc import Coroutine
+from dataclasses import dataclass, replace
+from datetime import date, datetime
 from typing import Any, Callable, Generic, TypeVar
 
 from .. import _clock
@@ -24,34 +24,49 @@ from .._holder.acquisition import Acquisition, with_overrun
 from .._holder.scope import Scopes
 from .._holder.shutdown import SHUT_DOWN
 from .._latch import Interrupted, Latch, unless
-from ..errors import (
-    Busy,
-    Closed,
-    ClusterChanged,
-    Error,
-    Lost,
-    OutcomeUnknown,
-    Refused,
-    Stale,
-    Unavailable,
-    Untrusted,
-)
-from .kv import Get, Key, Kv, Pair, Put, txn_result
-from .lock_info import inspect_request
-from .once_record import INTEGER_MAX, Run, decode_run, encode_run, finished
-from .once_slot import Slot
+from ..errors import Busy, Closed, ClusterChanged, Error, Lost, OutcomeUnknown, Unavailable, Untrusted
 
 #: The shortest wait for the lock, in seconds. Callers usually arrive in the same second, and the one that
 #: got the lock needs a moment to record its start.
 _WAIT_MIN = 3
-#: Seconds between a waiter's reads of the record. Even on a slow disk, a free lock is granted sooner.
+#: Seconds between a waiter's checks of the slot. Even on a slow disk, a free lock is granted sooner.
 _POLL_INTERVAL = 1
 #: Seconds for which a holder tries to record a result. They cover several elections.
 _RECORD_TIMEOUT = 30
-_PERMISSION_DENIED = 7
-_STALE = "the guard does not hold: the grant has ended"
+#: The server stores no more bytes of an error.
+_ERROR_LENGTH_MAX = 256
+#: The last second of the year 9999, in Unix time.
+_SECONDS_MAX = 253_402_300_799
 
 _Value = TypeVar("_Value")
+
+
+@dataclass(frozen=True)
+class Run:
+    """One run of a scheduled job."""
+
+    #: The scheduled time that identifies the run, in Unix seconds.
+    slot: int
+    #: 0 if the run had an explicit slot and no period.
+    period_s: int = 0
+    host: str = ""
+    pid: int = 0
+    token: int = 0
+    #: Counts the starts of this slot.
+    attempt: int = 1
+    #: Read from the server's clock, like `finished_unix_ms`.
+    started_unix_ms: int = 0
+    #: `succeeded`, `failed`, or `started`: running if the token still holds the lock, else interrupted.
+    state: str = "started"
+    finished_unix_ms: int | None = None
+    #: Set if the command line recorded the result.
+    exit_code: int | None = None
+    #: The first 256 bytes of the error of a job that a library ran.
+    error: str | None = None
+    #: `None` for UTC.
+    time_zone: str | None = None
+    #: The end of the job's latest successful run, if one is known.
+    last_success_unix_ms: int | None = None
 
 
 @dataclass(frozen=True)
@@ -69,35 +84,18 @@ class OnceResult(Generic[_Value]):
 class Job:
     """One call of `Lock.once`."""
 
-    def __init__(
-        self,
-        scopes: Scopes,
-        name: str,
-        per: float | None,
-        slot: float | datetime | None,
-        retry: bool,
-        *,
-        wait: float | None = None,
-        time_zone: str | None = None,
-        overdue_after: _clock.Duration | None = None,
-    ) -> None:
+    def __init__(self, scopes: Scopes, name: str, trigger: Message, wait: float | None) -> None:
         self._scopes = scopes
         self._name = name
-        self._key = _key_of(name)
-        self._retry = retry
-        self._slot = Slot(_unix_ms(), per, slot, time_zone)
-        if wait is None and self._slot.period:
-            wait = self._slot.end - _clock.wall()
-        self._give_up = None if wait is None else _clock.now() + max(wait, _WAIT_MIN)
-        self._overdue_after = None
-        if overdue_after is not None:
-            self._overdue_after = min(_clock.whole_seconds("overdue_after", overdue_after), INTEGER_MAX)
-        #: The run whose start may have been written, and the key once that is confirmed.
-        self._claim: Run | None = None
-        self._claimed: Pair | None = None
+        self._request = {"name": name, "trigger": trigger}
+        self._has_own_limit = wait is not None
+        # The period stands in for the end of the slot until the server has named that.
+        limit = (trigger["period_s"] or None) if wait is None else wait
+        self._give_up = None if limit is None else _clock.now() + max(limit, _WAIT_MIN)
+        self._may_have_started = False
         #: The latest run, this call's or another's. Valid after a skip or `start`.
-        self.run = Run(self._slot.start)
-        #: The wait for the lock has raised `Busy`, but the slot is not due any more.
+        self.run = Run(0)
+        #: The slot is not due any more.
         self.is_skipped = False
 
     def wait_limit(self) -> float | None:
@@ -109,21 +107,21 @@ class Job:
 
         Raise `Closed` once a shutdown sets `refusal`.
         """
-        is_done = self._is_done(await self._within(self.wait_limit(), self._read_early(), refusal))
-        if is_done and (trigger := self._slot.trigger_long_after(self.run)):
-            # The run may have been started by hand, so the server notes this time for the next one.
-            with contextlib.suppress(Error):
-                await self._scopes.call("/v1/jobs/check", {"name": self._name, "trigger": trigger})
-        return is_done
+        check = await self._within(self.wait_limit(), self._check_early(), refusal)
+        if check.get("outcome") == "DONE":
+            self._skip(check)
+        elif (slot_end := int(check.get("slot_end", 0))) and not self._has_own_limit:
+            self._give_up = _clock.now() + max(slot_end - _clock.wall(), _WAIT_MIN)
+        return self.is_skipped
 
-    async def _read_early(self) -> Run | None:
-        """Read the record, through outages until the wait limit. It is read again under the lock."""
+    async def _check_early(self) -> Message:
+        """Check the slot, through outages until the wait limit. `start` decides in any case."""
         closings = self._scopes.closings
         backoff = Backoff()
-        last = None
+        check: Message = {}
         while self._scopes.closings == closings:
             try:
-                last = await last_run(self._scopes, self._name)
+                check = await self._scopes.call("/v1/jobs/check", self._request)
                 break
             except (Unavailable, OutcomeUnknown) as error:
                 if self._give_up is None or isinstance(error, (Untrusted, ClusterChanged)):
@@ -135,7 +133,7 @@ class Job:
         if self._scopes.closings != closings:
             # The request for the lock would reopen the client.
             raise Closed
-        return last
+        return check
 
     async def _within(
         self, wait: float | None, read: Coroutine[Any, Any, _Value], *refusals: Latch
@@ -147,7 +145,7 @@ class Job:
             if any(refusal.reason for refusal in refusals):
                 raise Closed(SHUT_DOWN) from None
             cause = self._scopes.current().cluster.last_failure or "no response"
-            raise Unavailable(f"cannot read {self._key} within the wait limit: {cause}") from None
+            raise Unavailable(f"cannot check job {self._name} within the wait limit: {cause}") from None
 
     async def wait(self, waiter: Acquisition, request: Coroutine[Any, Any, _Value]) -> _Value:
         """Await the request for the lock. Set `is_skipped` and raise `Busy` as soon as the slot is done."""
@@ -156,120 +154,70 @@ class Job:
         try:
             return await unless(request, done)
         except Interrupted:
-            self.is_skipped = True
+            self._skip(poll.result())
             raise Busy(done.reason) from None
         except Busy:
-            self.is_skipped = await self._within(0, self._is_done_or_running(waiter))
+            # The slot is not due while another caller runs it, even if this one would retry it.
+            check = await self._within(0, waiter.cluster.call("/v1/jobs/check", self._request))
+            if check.get("outcome") != "DUE":
+                self._skip(check)
             raise
         finally:
             poll.cancel()
 
     async def start(self, grant: Acquisition) -> bool:
         """Record the start of the slot. Return `False` if the slot is done."""
+        request = {**self._request, "token": grant.token, "host": socket.gethostname(), "pid": os.getpid()}
+        self._may_have_started = True
         try:
-            return await unless(self._start(grant), grant.loss)
+            response = await unless(despite_outage(lambda: grant.call("/v1/jobs/start", request)), grant.loss)
         except Interrupted:
             raise Lost(grant.loss.reason) from None
+
+        if response.get("started"):
+            self.run = _run_of(response["run"])
+        else:
+            self._skip(response)
+        return not self.is_skipped
 
     async def finish(self, grant: Acquisition, error: BaseException | None) -> None:
         """Record the result if the start was recorded, and log a failure to do so.
 
         The first cancellation waits for the write, as the release that follows would end the guard.
         """
-        if self._claim is None or grant.session.is_inherited:
+        if not self._may_have_started or grant.session.is_inherited:
             return
 
-        claim = self._claim
-        result = finished(claim, _unix_ms(), _describe(error, grant))
-        self.run = result
-        task = asyncio.ensure_future(self._finish(grant, claim, result))
+        task = asyncio.ensure_future(self._finish(grant, _describe(error, grant)))
         try:
             await asyncio.shield(task)
         except asyncio.CancelledError:
             await task
             raise
 
-    def _is_done(self, last: Run | None) -> bool:
-        """Return whether a recorded run rules out a start of this slot, and remember it if so."""
-        if last is None:
-            return False
-        may_repeat = self._retry and last.state != "succeeded"
-        if last.slot <= self._slot.start and (may_repeat or not self._slot.is_attempted_by(last)):
-            return False
-
-        if warning := self._slot.check_skip(self._key, last):
+    def _skip(self, response: Message) -> None:
+        if warning := response.get("warning"):
             log.warning("%s", warning)
-        self.run = last
-        return True
+        self.run = _run_of(response["run"])
+        self.is_skipped = True
 
-    async def _poll(self, waiter: Acquisition, done: Latch) -> None:
-        """Set `done` when a run rules out the slot. Errors are left to the read after the wait."""
-        while not done.reason:
+    async def _poll(self, waiter: Acquisition, done: Latch) -> Message:
+        """Set `done` and return the check that rules out the slot. Errors are left to the next step."""
+        while True:
             await asyncio.sleep(_POLL_INTERVAL)
             with contextlib.suppress(Error):
-                if self._is_done(decode_run(await self._read(waiter))):
+                check = await waiter.cluster.call("/v1/jobs/check", self._request)
+                if check.get("outcome") == "DONE":
                     done.set("another caller has started the slot")
+                    return check
 
-    async def _is_done_or_running(self, waiter: Acquisition) -> bool:
-        last = decode_run(await self._read(waiter))
-        if self._is_done(last):
-            return True
-        if last is None or not self._slot.is_attempted_by(last) or last.token <= 0:
-            return False
-
-        # The slot is not due while another caller runs it, even if this one would retry it.
-        self.run = last
-        request = {"name": self._name, "token": last.token}
-        return bool((await waiter.cluster.call("/v1/locks/check-token", request)).get("current"))
-
-    async def _start(self, grant: Acquisition) -> bool:
-        stored = await despite_outage(lambda: self._read(grant))
-
-        # This repeats only if a client without the lock has changed the key, for example to reset the job.
-        while not self._is_done(last := decode_run(stored)):
-            await self._check_clock(grant)
-            self._claim = claim = self._run_after(last, grant.token)
-
-            stored = await self._replace(grant, stored, claim)
-            if _stores(stored, claim):
-                self._claimed = stored
-                self.run = claim
-                return True
-            self._claim = None
-        return False
-
-    def _run_after(self, last: Run | None, token: int) -> Run:
-        return Run(
-            slot=self._slot.start,
-            period_s=self._slot.period,
-            host=socket.gethostname(),
-            pid=os.getpid(),
-            token=token,
-            attempt=min(last.attempt + 1, INTEGER_MAX) if last and self._slot.is_attempted_by(last) else 1,
-            started_unix_ms=_unix_ms(),
-            trigger_unix_ms=self._slot.trigger_unix_ms,
-            time_zone=self._slot.time_zone,
-            overdue_after_s=self._overdue_after,
-            last_success_unix_ms=last.last_success_unix_ms if last else None,
-            follows_failure=last is not None and last.state != "succeeded",
-        )
-
-    async def _check_clock(self, grant: Acquisition) -> None:
-        """Refuse a slot that is far in the future, because its record would block all runs until then."""
-        lock = await despite_outage(lambda: grant.cluster.call(*inspect_request(self._name)))
-        holders = lock.get("holders", [])
-        if [int(holder["token"]) for holder in holders] != [grant.token]:
-            raise Stale(_STALE)
-
-        # The slot was chosen before the grant, so the time since then does not matter.
-        self._slot.check_clock(int(holders[0]["since_unix_ms"]) / 1000)
-
-    async def _finish(self, grant: Acquisition, claim: Run, result: Run) -> None:
-        async def record() -> None:
-            stored = self._claimed or await self._read(grant)
-            # If an interrupted start was not executed, the slot must stay available.
-            if _stores(stored, claim) and not _stores(await self._replace(grant, stored, result), result):
-                raise Error("another client has changed the key")
+    async def _finish(self, grant: Acquisition, failure: str | None) -> None:
+        request = {"name": self._name, "token": grant.token}
+        if failure is None:
+            self.run = replace(self.run, state="succeeded")
+        else:
+            # JSON cannot carry the surrogates that file names may contain.
+            request["error"] = failure[:_ERROR_LENGTH_MAX].encode(errors="replace").decode()
 
         limit = max(grant.cluster.options.timeout, min(grant.remaining, _RECORD_TIMEOUT))
         if not grant.remaining:
@@ -277,41 +225,47 @@ class Job:
             limit = min(limit, ATTEMPT_TIMEOUT)
 
         try:
-            await unless(record(), timeout=limit)
+            finished = await unless(
+                despite_outage(lambda: grant.call("/v1/jobs/finish", request)), timeout=limit
+            )
+            self.run = _run_of(finished["run"])
         except (Error, Interrupted) as error:
-            log.warning("cannot record the result of the job in %s: %s", self._key, str(error) or "timed out")
-
-    async def _read(self, grant: Acquisition) -> Pair | None:
-        # Unlike a call of `Kv`, this does not reopen a client that was closed during the job.
-        with _naming("read", self._key):
-            response = await grant.cluster.call("/v3/kv/txn", {"success": [Get(self._key).message()]})
-        return _found(response)
-
-    async def _replace(self, grant: Acquisition, previous: Pair | None, run: Run) -> Pair | None:
-        """Write a run under the guard if the key has not changed, and return the key afterwards.
-
-        The condition makes late copies harmless, so the request is repeated until a member responds.
-        """
-        read = Get(self._key).message()
-        inner = {
-            "compare": [(Key(self._key).revision == (previous.revision if previous else 0)).message],
-            "success": [Put(self._key, encode_run(run)).message(), read],
-            "failure": [read],
-        }
-        request = {"compare": [grant.grants[0]["guard"]["compare"]], "success": [{"request_txn": inner}]}
-
-        with _naming("write", self._key):
-            response = await despite_outage(lambda: grant.call("/v3/kv/txn", request))
-        if not response.get("succeeded"):
-            raise Stale(_STALE)
-        return _found(response["responses"][0]["response_txn"])
+            # After a start without a response, there may be no run to finish.
+            if self.run.token == grant.token:
+                log.warning("cannot record the result of job %s: %s", self._name, str(error) or "timed out")
 
 
 async def last_run(scopes: Scopes, name: str) -> Run | None:
     """Return the latest run of the job under a lock, or `None` if it has never run."""
-    with _naming("read", _key_of(name)):
-        stored = await Kv(scopes).get(_key_of(name))
-    return decode_run(stored)
+    response = await scopes.call("/v1/jobs/inspect", {"name": name})
+    return _run_of(response["run"]) if "run" in response else None
+
+
+def trigger_of(
+    per: _clock.Duration | None,
+    slot: float | datetime | None,
+    retry: bool,
+    time_zone: str | None,
+    overdue_after: _clock.Duration | None,
+) -> Message:
+    """Validate the arguments of `Lock.once`, and return them with the current time."""
+    if per is None and slot is None:
+        raise ValueError("once needs a period (per), a slot, or both")
+    period = 0 if per is None else _clock.to_seconds(per)
+    if per is not None and not (1 <= period <= _SECONDS_MAX and period == int(period)):
+        raise ValueError(f"per must be a whole number of seconds, at least 1, got {period!r}")
+
+    trigger = {
+        "unix_ms": int(_clock.wall() * 1000),
+        "period_s": int(period),
+        "time_zone": time_zone or "",
+        "retry": bool(retry),
+    }
+    if slot is not None:
+        trigger["slot"] = _unix_seconds(slot)
+    if overdue_after is not None:
+        trigger["overdue_after_s"] = min(_clock.whole_seconds("overdue_after", overdue_after), _SECONDS_MAX)
+    return trigger
 
 
 def check_function(function: Callable[..., object], *, may_be_async: bool) -> None:
@@ -372,29 +326,35 @@ def _is_from_signal_handler(error: BaseException) -> bool:
     return False
 
 
-@contextlib.contextmanager
-def _naming(verb: str, key: str) -> Iterator[None]:
-    """Add the key to a refusal, as the server's message does not name it."""
-    try:
-        yield
-    except Refused as error:
-        is_denied = error.code == _PERMISSION_DENIED
-        advice = "; the user needs read and write permission for this key" if is_denied else ""
-        raise Refused(f"cannot {verb} {key}: {error}{advice}", error.code, error.reason) from None
+def _unix_seconds(slot: float | datetime) -> int:
+    if isinstance(slot, datetime):
+        if slot.utcoffset() is None:
+            raise ValueError(f"the slot {slot} needs a time zone, so that it means the same on all hosts")
+        slot = slot.timestamp()
+    if isinstance(slot, (str, date)):
+        raise TypeError(f"the slot must be Unix seconds or a datetime with a time zone, got {slot!r}")
+
+    if not 0 <= slot <= _SECONDS_MAX:
+        raise ValueError(f"the slot must be between 0 and {_SECONDS_MAX} Unix seconds, got {slot!r}")
+    return int(slot)
 
 
-def _key_of(name: str) -> str:
-    return f"once/{name}"
+def _run_of(run: Message) -> Run:
+    def optional(field: str) -> int | None:
+        return None if run.get(field) is None else int(run[field])
 
-
-def _found(response: Message) -> Pair | None:
-    return next(iter(txn_result(response, 0).found[0]), None)
-
-
-def _stores(stored: Pair | None, run: Run) -> bool:
-    """Return whether a key has exactly this run. The token in it tells this call's from all others."""
-    return stored is not None and stored.value == encode_run(run)
-
-
-def _unix_ms() -> int:
-    return int(_clock.wall() * 1000)
+    return Run(
+        slot=int(run.get("slot", 0)),
+        period_s=int(run.get("period_s", 0)),
+        host=run.get("host", ""),
+        pid=int(run.get("pid", 0)),
+        token=int(run.get("token", 0)),
+        attempt=int(run.get("attempt", 1)),
+        started_unix_ms=int(run.get("started_unix_ms", 0)),
+        state=run["state"].lower() if run["state"] in ("SUCCEEDED", "FAILED") else "started",
+        finished_unix_ms=optional("finished_unix_ms"),
+        exit_code=optional("exit_code"),
+        error=run.get("error") or None,
+        time_zone=run.get("time_zone") or None,
+        last_success_unix_ms=optional("last_success_unix_ms"),
+    )
