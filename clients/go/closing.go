@@ -49,8 +49,7 @@ func (c *Client) Shutdown(ctx context.Context) error {
 // locks, candidacies, leases, registrations, watches and calls. Later calls fail with ErrClosed.
 //
 // Unlike Shutdown, it deregisters instances at once, and does not wait for the release of locks from
-// Acquire. Those are asked to stop, and are left to expire. A job that returns nil has succeeded, unless it has
-// seen the request to stop. After Shutdown, Close only ends the grace period.
+// Acquire. Those are asked to stop, and are left to expire. After Shutdown, Close only ends the grace period.
 func (c *Client) Close() error {
 	c.endLife(ErrClosed)
 	return c.awaitClosed(c.startClosing(false))

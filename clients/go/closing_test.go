@@ -11,63 +11,48 @@ import (
 	"example.org/tenure.git/clients/go/tenuretest"
 )
 
-func TestJobFailsOnlyIfItHasSeenClose(t *testing.T) {
-	type job struct {
-		ctx        context.Context
-		held       *tenure.Locked
-		done, lost <-chan struct{}
-	}
-	looks := map[string]func(job){
-		"nothing": func(job) {},
-		"Done":    func(j job) { <-j.done },
-		"Lost":    func(j job) { <-j.lost },
-		"Err":     func(j job) { is(t, j.ctx.Err(), context.Canceled) },
-		"Cause":   func(j job) { is(t, context.Cause(j.ctx), tenure.ErrClosed) },
-		"Check":   func(j job) { is(t, j.held.Check(), tenure.ErrClosed) },
-		"child": func(j job) {
-			child, cancel := context.WithCancel(j.ctx)
-			defer cancel()
-			<-child.Done()
-		},
-	}
-
+func TestJobThatWasAskedToStopHasFailedAlthoughItNeverLooked(t *testing.T) {
 	endpoint := tenuretest.New(t).Endpoint()
-	for name, look := range looks {
+	for name, want := range map[string]error{"close": tenure.ErrClosed, "cancel": context.Canceled} {
 		db := connect(t, endpoint)
-		_, _, err := db.Lock(name).DoOnce(t.Context(), hourly, func(ctx context.Context, held *tenure.Locked, _ tenure.Run) error {
-			watched := job{ctx, held, ctx.Done(), held.Lost()}
-			must(t, held.Check())
-			must(t, db.Close())
-			look(watched)
-			return nil
-		})
-
-		state := lastRun(t, connect(t, endpoint).Lock(name)).State
-		if name == "nothing" {
-			must(t, err)
-			equal(t, state, tenure.RunSucceeded)
-		} else {
-			is(t, err, tenure.ErrClosed)
-			equal(t, state, tenure.RunFailed)
-		}
-	}
-}
-
-func TestJobFailsOnlyIfItHasSeenItsCancellation(t *testing.T) {
-	db := connect(t, tenuretest.New(t).Endpoint())
-	for name, want := range map[string]error{"seen": context.Canceled, "unseen": nil} {
 		ctx, cancel := context.WithCancel(t.Context())
-		_, _, err := db.Lock(name).DoOnce(ctx, hourly, func(ctx context.Context, _ *tenure.Locked, _ tenure.Run) error {
-			cancel()
-			if name == "seen" {
-				<-ctx.Done()
+		defer cancel()
+
+		_, _, err := db.Lock(name).DoOnce(ctx, hourly, func(context.Context, *tenure.Locked, tenure.Run) error {
+			if name == "close" {
+				return db.Close()
 			}
+			cancel()
 			return nil
 		})
 
 		is(t, err, want)
-		equal(t, lastRun(t, db.Lock(name)).State == tenure.RunSucceeded, want == nil)
+		equal(t, lastRun(t, connect(t, endpoint).Lock(name)).State, tenure.RunFailed)
 	}
+}
+
+func TestCloseLeavesAHandleToExpireUnlessItIsReleasedInTime(t *testing.T) {
+	server := tenuretest.New(t)
+	lines, logger := recordLog()
+	db, other := connect(t, server.Endpoint(), logger), connect(t, server.Endpoint())
+	kept, released := acquire(t, db.Lock("kept")), acquire(t, db.Lock("released"))
+
+	var closing <-chan error
+	err := db.Lock("function").Do(t.Context(), func(context.Context, *tenure.Locked) error {
+		closing = background(db.Close)
+		next(t, released.Lost())
+		must(t, released.Release())
+		acquire(t, other.Lock("released", tenure.Wait(0)))
+		return nil
+	})
+	is(t, err, tenure.ErrClosed)
+	must(t, next(t, closing))
+
+	is(t, kept.Check(), tenure.ErrClosed)
+	awaitLine(t, lines, "left to expire", "name=kept")
+	is(t, other.Lock("kept", tenure.Wait(0)).Do(t.Context(), nothing), tenure.ErrBusy)
+	server.Advance(time.Hour)
+	acquire(t, other.Lock("kept", tenure.Wait(0)))
 }
 
 func TestClosingClientServesItsFunctionsButStartsNothing(t *testing.T) {

@@ -85,9 +85,6 @@ func (h *Held) Remaining() time.Duration {
 // no request, so call it before each such step.
 func (h *Held) Check() error {
 	err := cmp.Or(h.loss(), h.acquisition.stopCause())
-	if err == errClosing {
-		h.acquisition.signals.wasTold.Store(true)
-	}
 	if err != nil {
 		h.acquisition.signals.update()
 	}
@@ -140,7 +137,7 @@ func (h *Held) supervise(ctx context.Context, work func(context.Context) error) 
 
 	// A result after a loss, or after a request to stop, must not be taken for a whole one.
 	lost := h.loss()
-	if lost == nil && h.acquisition.signals.haveDeliveredClosing() {
+	if lost == nil && h.acquisition.stopCause() == errClosing {
 		lost = errClosing
 	}
 	if lost != nil && (err == nil && lost != errReleased || errors.Is(err, context.Canceled)) {

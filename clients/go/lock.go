@@ -112,16 +112,26 @@ func (l *Lock) Acquire(ctx context.Context) (*Locked, error) {
 		return nil, err
 	}
 
-	a := held.acquisition
-	id := takeMark()
-	held.isHandle = true
-	if !l.client.running.enter(id, held.Held) {
-		a.end()
+	if !l.enterHandle(held.Held) {
+		held.acquisition.end()
 		return nil, errClosing
 	}
+	return held, nil
+}
 
+// enterHandle counts a handle as running work until its end. It returns false if the client is closing.
+func (l *Lock) enterHandle(held *Held) bool {
+	// Under this lock, Close cannot take the handle for a request that it may end.
+	a := held.acquisition
 	a.session.lock.Lock()
 	defer a.session.lock.Unlock()
+
+	id := takeMark()
+	held.isHandle = true
+	if !l.client.running.enter(id, held) {
+		return false
+	}
+
 	stop := context.AfterFunc(a.life, func() {
 		l.endIfDropped(a)
 		l.client.running.exitHandle(id)
@@ -131,7 +141,7 @@ func (l *Lock) Acquire(ctx context.Context) (*Locked, error) {
 			l.client.running.exitHandle(id)
 		}
 	}
-	return held, nil
+	return true
 }
 
 // endIfDropped waits for the release of a lost grant. If the application has dropped it, its other locks

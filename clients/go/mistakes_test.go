@@ -17,7 +17,7 @@ import (
 )
 
 func TestCloseLeavesAHandleToExpire(t *testing.T) {
-	endpoints, name := cluster(t), t.Name()
+	endpoints, name := start(t).endpoint, t.Name()
 	db, other := connect(t, endpoints, tenure.TTL(5*time.Second)), connect(t, endpoints)
 	held := acquire(t, db.Lock(name))
 	waiting := background(func() error { return db.Lock(name).Do(t.Context(), nothing) })

@@ -57,8 +57,8 @@ type Once struct {
 //
 // The start is recorded in the key "once/" + name before work is called, so a crash can lose a run, but
 // never repeats one. The result is recorded afterwards, also after a panic or a cancellation. A failure
-// to record it is only logged. Work that has seen its context end may have returned early, so it has
-// failed even if it returns nil. The same holds for all work that Shutdown has asked to stop.
+// to record it is only logged. Work whose context has ended may have returned early, so it has failed even
+// if it returns nil.
 func (l *Lock) DoOnce(ctx context.Context, once Once, work func(context.Context, *Locked, Run) error) (run Run, ran bool, err error) {
 	job, err := newOnceJob(l, once, work)
 	if err != nil {
@@ -172,22 +172,17 @@ func (j *onceJob) runUnder(ctx context.Context, held *Locked) (err error) {
 
 	j.ran = true
 	failure = held.supervise(ctx, func(workCtx context.Context) error {
-		err := j.work(workCtx, held, j.run)
-		if err == nil && held.acquisition.signals.work.Load().deliveredCause() != nil {
-			return ctx.Err()
-		}
-		return err
+		return cmp.Or(j.work(workCtx, held, j.run), ctx.Err())
 	})
 
 	// A leader's context passes its request to stop on before the grace period ends.
-	wasAsked := held.client.life.Err() != nil || context.Cause(ctx) == errClosing
-	if wasAsked && held.client.isGraceful.Load() {
+	if held.client.life.Err() != nil || context.Cause(ctx) == errClosing {
 		failure = withClosing(failure)
 	}
 	return failure
 }
 
-// withClosing returns the error of a job that Shutdown has asked to stop. It keeps the job's own error.
+// withClosing returns the error of a job that Shutdown or Close has asked to stop. It keeps the job's own error.
 func withClosing(err error) error {
 	switch {
 	case err == nil:

@@ -1,5 +1,4 @@
-// The signals that tell a holder to stop. A function that returns nil after Close may have completed or
-// given up, so they record whether it has received one.
+// The signals that tell a holder to stop.
 
 package tenure
 
@@ -16,23 +15,18 @@ type stopSignal struct {
 	context.Context
 	cancel      context.CancelCauseFunc
 	acquisition *acquisition
-	// done gets one value before it is closed, so its length shows any receive.
-	done      chan struct{}
-	subscribe sync.Once
-	fire      sync.Once
+	subscribe   sync.Once
 }
 
 // stopSignals is the part of an acquisition that its holder watches.
 type stopSignals struct {
 	// work is the context of the function, and lost is behind Held.Lost. Either may be nil.
 	work, lost atomic.Pointer[stopSignal]
-	// wasTold: a call has returned errClosing to the holder.
-	wasTold atomic.Bool
 }
 
 func (a *acquisition) newStopSignal(parent context.Context) *stopSignal {
 	ctx, cancel := context.WithCancelCause(parent)
-	return &stopSignal{Context: ctx, cancel: cancel, acquisition: a, done: make(chan struct{}, 1)}
+	return &stopSignal{Context: ctx, cancel: cancel, acquisition: a}
 }
 
 // undisturbed returns the period after which the client asks the holder to stop. A term gets no grace
@@ -59,21 +53,15 @@ func (s *stopSignal) Done() <-chan struct{} {
 		context.AfterFunc(s.Context, func() {
 			stopLoss()
 			stopClosing()
-			s.update()
 		})
 	})
 
 	s.update()
-	return s.done
+	return s.Context.Done()
 }
 
 func (s *stopSignal) Err() error {
-	if s.Context.Err() == nil && s.acquisition.stopCause() == nil {
-		return nil
-	}
-
 	s.update()
-	<-s.done
 	return s.Context.Err()
 }
 
@@ -85,35 +73,10 @@ func (s *stopSignal) update() {
 	if cause := s.acquisition.stopCause(); cause != nil {
 		s.cancel(cause)
 	}
-
-	if s.Context.Err() != nil {
-		s.fire.Do(func() {
-			s.done <- struct{}{}
-			close(s.done)
-		})
-	}
-}
-
-// deliveredCause returns why the signal has ended if it was read since, and otherwise nil.
-func (s *stopSignal) deliveredCause() error {
-	if s == nil || s.Context.Err() == nil {
-		return nil
-	}
-
-	s.update()
-	if len(s.done) > 0 {
-		return nil
-	}
-	return context.Cause(s.Context)
 }
 
 // update ends the signals now instead of on another goroutine, if there is a cause.
 func (s *stopSignals) update() {
 	s.work.Load().update()
 	s.lost.Load().update()
-}
-
-// haveDeliveredClosing reports whether the holder has learnt of Close.
-func (s *stopSignals) haveDeliveredClosing() bool {
-	return s.wasTold.Load() || s.work.Load().deliveredCause() == errClosing || s.lost.Load().deliveredCause() == errClosing
 }

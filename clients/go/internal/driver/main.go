@@ -30,7 +30,7 @@ type command struct {
 	TTL, Timeout, Delay, Linger, Grace          float64
 	Permits                                     uint32
 	Priority                                    int32
-	Oblivious                                   bool
+	Oblivious, Deaf, Bare                       bool
 	Slot                                        int64
 	WriteAfter                                  *float64 `json:"write_after"`
 	FailsAfter                                  float64  `json:"fails_after"`
@@ -163,6 +163,9 @@ func (j *job) run(ctx context.Context) error {
 	case "term":
 		candidate := tenure.Candidate{ID: j.Candidate, Priority: j.Priority, Labels: map[string]string{"job": j.Job}}
 		return j.client.Election(j.Names[0]).Lead(ctx, candidate, func(ctx context.Context, term *tenure.Term) error {
+			if j.Deaf {
+				return j.work(ctx, term.Held, nil)
+			}
 			return j.work(ctx, term.Held, term.Handover())
 		})
 	case "shared":
@@ -180,9 +183,26 @@ func (j *job) run(ctx context.Context) error {
 		})
 		return err
 	}
+	if j.Bare {
+		return j.workWithHandle(ctx, j.client.LockAll(j.Names, options...))
+	}
 	return j.client.LockAll(j.Names, options...).Do(ctx, func(ctx context.Context, locked *tenure.Locked) error {
 		return j.work(ctx, locked.Held, locked.ReleaseRequested())
 	})
+}
+
+func (j *job) workWithHandle(ctx context.Context, lock *tenure.Lock) error {
+	locked, err := lock.Acquire(ctx)
+	if err != nil {
+		return err
+	}
+
+	go func() {
+		<-locked.Lost()
+		j.cancel()
+	}()
+	err = j.work(ctx, locked.Held, locked.ReleaseRequested())
+	return errors.Join(err, locked.Release())
 }
 
 // work is the user code. It continues for Linger seconds after a loss or a cancellation.
