@@ -317,3 +317,19 @@ def test_tooz_leader_stands_down_if_its_callback_fails() -> None:
             driver.run_watchers()
         assert driver.get_leader(b"group").get() is None
         driver.stop()
+
+
+def test_tooz_leader_stands_down_when_its_driver_stops() -> None:
+    require(importlib.util.find_spec("tooz"), "tooz")
+    from tenure.tooz import ToozDriver
+
+    elected: list[Any] = []
+    with FakeServer() as server:
+        for member in (b"first", b"second"):
+            driver = ToozDriver(member, urlsplit(f"tenure://{server.endpoint}"), {})
+            driver.start()
+            driver.watch_elected_as_leader(b"group", elected.append)
+            driver.run_elect_coordinator()
+            driver.stop()
+
+    assert [event.member_id for event in elected] == [b"first", b"second"]

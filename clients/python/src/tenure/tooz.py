@@ -147,7 +147,11 @@ class ToozDriver(
             self._lease_id()
 
     def _stop(self) -> None:
-        self._leading.clear()
+        # Closing would leave these grants to expire.
+        for group in list(self._leading):
+            with suppress(ToozError):
+                self.stand_down_group_leader(group)
+
         self._memberships.clear()
         self._client.close()
         super()._stop()
