@@ -20,7 +20,7 @@ const clusterIDKey = "tenure-cluster-id"
 // portableMethods depend on no earlier state, so their calls are repeated after a change of cluster.
 var portableMethods = []string{
 	"/etcdserverpb.KV/Range", "/etcdserverpb.Lease/LeaseGrant", "/tenure.v1.Sessions/Open",
-	"/tenure.v1.Locks/Inspect", "/tenure.v1.Locks/CheckToken",
+	"/tenure.v1.Locks/Inspect", "/tenure.v1.Locks/CheckToken", "/tenure.v1.Jobs/Check", "/tenure.v1.Jobs/Inspect",
 	"/tenure.v1.Elections/Leader", "/tenure.v1.Elections/History",
 	"/tenure.v1.Registry/Register", "/tenure.v1.Registry/Deregister",
 }

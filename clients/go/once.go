@@ -1,4 +1,5 @@
-// Jobs that start at most once per period, however many processes are scheduled to run them.
+// Jobs that start at most once per period, however many processes are scheduled to run them. The
+// server's Jobs service decides what is due.
 
 package tenure
 
@@ -8,14 +9,13 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"math"
 	"os"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc/codes"
 
 	"example.org/tenure.git/clients/go/internal/skip"
-	etcd "example.org/tenure.git/clients/go/internal/wire/etcd"
 	wire "example.org/tenure.git/clients/go/internal/wire/tenure"
 )
 
@@ -25,6 +25,8 @@ const (
 	onceWaitMin = 3 * time.Second
 	// recordTimeout is how long a holder tries to record a result. It covers several elections.
 	recordTimeout = 30 * time.Second
+	// runErrorMax is the maximum length of Run.Error, in bytes.
+	runErrorMax = 256
 )
 
 // Once selects the slot for DoOnce. It needs Per, Slot or both.
@@ -37,15 +39,11 @@ type Once struct {
 	Slot time.Time
 	// Retry starts the slot again if it failed or was interrupted. The job must tolerate repetition.
 	Retry bool
-	// TimeZone is an IANA name, such as "Europe/London", to align periods to instead of UTC. On a system
-	// without a time zone database, import time/tzdata.
+	// TimeZone is an IANA name, such as "Europe/London", to align periods to instead of UTC.
 	TimeZone string
 	// OverdueAfter is the time after a start from which the job is reported as overdue; negative for never.
 	// By default, a whole period must pass without a run, which does not suit a schedule with gaps.
 	OverdueAfter time.Duration
-
-	// shift is added to the wall clock. Only tests set it.
-	shift time.Duration
 }
 
 // DoOnce is like Do, but skips work if this slot or a later one has been started, by any process. It
@@ -70,8 +68,7 @@ func (l *Lock) DoOnce(ctx context.Context, once Once, work func(context.Context,
 		return Run{}, false, err
 	}
 	if skipped != nil {
-		job.noteSkip(ctx, *skipped)
-		return *skipped, false, job.checkSkip(*skipped)
+		return job.skip(skipped), false, nil
 	}
 
 	err = held.keepDuring(ctx, func(ctx context.Context) error { return job.runUnder(ctx, held) })
@@ -85,35 +82,45 @@ func (l *Lock) LastRun(ctx context.Context) (*Run, error) {
 		return nil, err
 	}
 
-	stored, err := l.client.KV().Get(ctx, onceKey(name))
-	if err != nil {
-		return nil, recordError("read", onceKey(name), err)
+	in, out := &wire.InspectJobRequest{Name: name}, &wire.InspectJobResponse{}
+	err = l.client.do(ctx, call{method: "/tenure.v1.Jobs/Inspect", in: in, out: out})
+	if err != nil || out.GetRun() == nil {
+		return nil, withJobAdvice(err, name)
 	}
-	return decodeRun(stored)
+	return new(runOf(out.GetRun())), nil
 }
 
-func onceKey(name string) string { return "once/" + name }
+// wallClock returns the time, including what tenuretest has let pass.
+func wallClock() time.Time { return time.Now().Add(skip.Total()) }
 
-// now reads the wall clock, including the time that tenuretest has let pass.
-func (o Once) now() time.Time {
-	return time.UnixMilli(time.Now().Add(skip.Total() + o.shift).UnixMilli())
+// trigger returns the settings as an occasion to run the job now.
+func (o Once) trigger() (*wire.JobTrigger, error) {
+	if o.Per < 0 || o.Per%time.Second != 0 || o.Per == 0 && o.Slot.IsZero() {
+		return nil, fmt.Errorf("the period must be a whole number of seconds, at least 1, got %v", o.Per)
+	}
+
+	trigger := &wire.JobTrigger{
+		UnixMs: wallClock().UnixMilli(), PeriodS: int64(o.Per / time.Second), TimeZone: o.TimeZone, Retry: o.Retry,
+	}
+	if !o.Slot.IsZero() {
+		trigger.Slot = new(o.Slot.Unix())
+	}
+	if o.OverdueAfter != 0 {
+		trigger.OverdueAfterS = new(roundUp(max(o.OverdueAfter, 0), time.Second))
+	}
+	return trigger, nil
 }
 
 // onceJob is one call of DoOnce.
 type onceJob struct {
-	lock *Lock
-	key  string
-	once Once
-	work func(context.Context, *Locked, Run) error
-
-	triggered, slot, slotEnd time.Time
+	lock    *Lock
+	name    string
+	trigger *wire.JobTrigger
+	work    func(context.Context, *Locked, Run) error
 
 	// run is the latest run, this call's or another's; ran tells that work was called.
 	run Run
 	ran bool
-	// claim is the run whose start may have been written; claimed is the key once that is confirmed.
-	claim   *Run
-	claimed *Pair
 }
 
 func newOnceJob(lock *Lock, once Once, work func(context.Context, *Locked, Run) error) (*onceJob, error) {
@@ -128,45 +135,52 @@ func newOnceJob(lock *Lock, once Once, work func(context.Context, *Locked, Run) 
 		return nil, fmt.Errorf("the function for %s is nil", name)
 	}
 
-	if once.TimeZone == "UTC" {
-		once.TimeZone = ""
-	}
-	job := &onceJob{lock: lock, key: onceKey(name), once: once, work: work, triggered: once.now()}
-	job.slot, job.slotEnd, err = once.slotAt(job.triggered)
-	return job, err
+	trigger, err := once.trigger()
+	return &onceJob{lock: lock, name: name, trigger: trigger, work: work}, err
 }
 
-// noteSkip tells the server of a trigger long after that of the slot's run, which may have been started
-// by hand. The skip stands even if that fails.
-func (j *onceJob) noteSkip(ctx context.Context, run Run) {
-	if j.once.Slot.IsZero() && j.triggered.Sub(run.Triggered) > 30*time.Minute {
-		trigger := &wire.JobTrigger{UnixMs: j.triggered.UnixMilli(), PeriodS: int64(j.once.Per.Seconds()), TimeZone: j.once.TimeZone}
-		in := &wire.CheckJobRequest{Name: j.lock.specs[0].GetName(), Trigger: trigger}
-		_ = j.lock.client.do(ctx, call{method: "/tenure.v1.Jobs/Check", in: in, out: &wire.CheckJobResponse{}})
+// decision is a response of Check or Start that rules the slot out.
+type decision interface {
+	GetRun() *wire.JobRun
+	GetWarning() string
+}
+
+// skip logs the server's warning, and returns the run because of which the slot is skipped.
+func (j *onceJob) skip(response decision) Run {
+	if warning := response.GetWarning(); warning != "" {
+		j.lock.client.log(slog.LevelWarn, warning, "name", j.name)
 	}
+	return runOf(response.GetRun())
 }
 
 // runUnder records the start, calls work and records its result, unless the slot is done.
-func (j *onceJob) runUnder(ctx context.Context, held *Locked) (err error) {
+func (j *onceJob) runUnder(ctx context.Context, held *Locked) error {
+	response, err := j.start(ctx, held)
+	if err != nil {
+		// The start may have been recorded. If not, this fails, and the slot stays available.
+		_ = j.finish(ctx, held, notStarted(err))
+		return err
+	}
+	if !response.GetStarted() {
+		j.run = j.skip(response)
+		return nil
+	}
+
+	j.run = runOf(response.GetRun())
 	failure := errors.New("the function called runtime.Goexit")
 	defer func() {
 		if value := recover(); value != nil {
 			failure = fmt.Errorf("panic: %v", value)
 			defer panic(value)
 		}
-		j.finish(ctx, held, failure)
+		if err := j.finish(ctx, held, failure); err != nil {
+			held.client.log(slog.LevelWarn, "cannot record the result of the job", "name", j.name, "error", err)
+		}
 	}()
 
-	// Close does not interrupt this, which could use up the slot without running it.
-	starting, cancel := either(ctx, held.acquisition.life)
-	defer cancel()
-	err = j.start(starting, held)
-	if err == nil && j.claimed != nil {
-		// This process may have been paused since the write.
-		err = cmp.Or(held.loss(), context.Cause(ctx))
-	}
-	if err != nil || j.claimed == nil {
-		failure = fmt.Errorf("the job was not started: %w", err)
+	// This process may have been paused since the start was recorded.
+	if err := cmp.Or(held.loss(), context.Cause(ctx)); err != nil {
+		failure = notStarted(err)
 		return err
 	}
 
@@ -182,6 +196,8 @@ func (j *onceJob) runUnder(ctx context.Context, held *Locked) (err error) {
 	return failure
 }
 
+func notStarted(cause error) error { return fmt.Errorf("the job was not started: %w", cause) }
+
 // withClosing returns the error of a job that Shutdown or Close has asked to stop. It keeps the job's own error.
 func withClosing(err error) error {
 	switch {
@@ -193,82 +209,21 @@ func withClosing(err error) error {
 	return fmt.Errorf("%w: %w", errClosing, err)
 }
 
-// start records the start of the slot and sets claimed, unless the slot is done.
-func (j *onceJob) start(ctx context.Context, held *Locked) error {
-	stored, err := despiteOutage(ctx, func() (*Pair, error) { return held.KV().Get(ctx, j.key) })
-	if err != nil {
-		return recordError("read", j.key, err)
-	}
+// start records the start of the slot, unless it is done. Close does not interrupt this, which could use up
+// the slot without running it.
+func (j *onceJob) start(ctx context.Context, held *Locked) (*wire.StartJobResponse, error) {
+	ctx, cancel := either(ctx, held.acquisition.life)
+	defer cancel()
 
-	// This repeats only if a client without the lock has changed the key, for example to reset the job.
-	for {
-		last, err := decodeRun(stored)
-		if err != nil {
-			return err
-		}
-		if j.isDone(last) {
-			j.run = *last
-			return j.checkSkip(*last)
-		}
-		if err := j.checkClock(ctx, held); err != nil {
-			return err
-		}
-
-		j.claim = j.runAfter(last, held.Token())
-		if stored, err = j.replace(ctx, held, stored, *j.claim); err != nil {
-			return err
-		}
-		if stores(stored, *j.claim) {
-			j.run, j.claimed = *j.claim, stored
-			return nil
-		}
-		j.claim = nil
+	in := &wire.StartJobRequest{
+		Name: j.name, Trigger: j.trigger, Token: held.Token(), Host: processLabels()["host"], Pid: int64(os.Getpid()),
 	}
+	out := &wire.StartJobResponse{}
+	return out, j.record(ctx, held, call{method: "/tenure.v1.Jobs/Start", in: in, out: out})
 }
 
-// runAfter returns the record of this call's start.
-func (j *onceJob) runAfter(last *Run, token int64) *Run {
-	run := &Run{
-		Slot: j.slot, Period: j.once.Per, Host: processLabels()["host"], PID: int64(os.Getpid()),
-		Token: token, Attempt: 1, State: RunStarted, Started: j.once.now(), Triggered: j.triggered,
-		TimeZone: j.once.TimeZone, OverdueAfter: decodeOverdueAfter(encodeOverdueAfter(j.once.OverdueAfter)),
-	}
-	if last != nil {
-		run.LastSuccess = last.LastSuccess
-		run.FollowsFailure = last.State != RunSucceeded
-	}
-	if j.isAttemptedBy(last) {
-		run.Attempt = min(last.Attempt, math.MaxInt64-1) + 1
-	}
-	return run
-}
-
-// checkClock refuses a slot that is far in the future, because its record would block all runs until then.
-func (j *onceJob) checkClock(ctx context.Context, held *Locked) error {
-	info, err := despiteOutage(ctx, func() (*LockInfo, error) { return j.lock.Inspect(ctx) })
-	if err != nil {
-		return err
-	}
-	if len(info.Holders) != 1 || info.Holders[0].Token != held.Token() {
-		return errStaleGuard
-	}
-
-	// The slot was chosen before the grant, so the time since then does not matter.
-	server := info.Holders[0].Since
-	if lead := max(j.once.Per, slotSkewMin); j.slot.After(server.Add(lead)) {
-		text := fmt.Sprintf("the slot %s is more than %v ahead of the server's clock, %s; correct the clock or the slot",
-			j.slot.UTC().Format(time.RFC3339), lead, server.UTC().Format(time.RFC3339))
-		return &RefusedError{Code: codes.FailedPrecondition, Reason: "SLOT_IN_FUTURE", Text: text}
-	}
-	return nil
-}
-
-// finish records the result if the start was recorded, and logs a failure to do so.
-func (j *onceJob) finish(ctx context.Context, held *Locked, failure error) {
-	if j.claim == nil {
-		return
-	}
-
+// finish records the result. The job's run shows it even if that fails.
+func (j *onceJob) finish(ctx context.Context, held *Locked, failure error) error {
 	limit := max(held.client.timeout, min(held.Remaining(), recordTimeout))
 	if held.loss() != nil {
 		// The guard may still hold, but the caller should learn of the loss soon.
@@ -277,77 +232,34 @@ func (j *onceJob) finish(ctx context.Context, held *Locked, failure error) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), limit)
 	defer cancel()
 
-	stored := j.claimed
-	if stored == nil {
-		// The write was interrupted. If it was not executed, the slot must stay available.
-		if stored, _ = held.KV().Get(ctx, j.key); !stores(stored, *j.claim) {
-			return
-		}
+	in, out := &wire.FinishJobRequest{Name: j.name, Token: held.Token()}, &wire.FinishJobResponse{}
+	state := RunSucceeded
+	if failure != nil {
+		text := strings.ToValidUTF8(fmt.Sprint(failure), "?")
+		// The cut may split a character.
+		state, in.Error = RunFailed, new(strings.ToValidUTF8(text[:min(len(text), runErrorMax)], ""))
 	}
 
-	j.run = j.claim.finished(j.once.now(), failure)
-	stored, err := j.replace(ctx, held, stored, j.run)
-	if err == nil && !stores(stored, j.run) {
-		err = errors.New("another client has changed the key")
+	err := j.record(ctx, held, call{method: "/tenure.v1.Jobs/Finish", in: in, out: out})
+	if err == nil {
+		j.run = runOf(out.GetRun())
+	} else if j.run.State == RunStarted {
+		j.run.State, j.run.Finished, j.run.Error = state, wallClock(), in.GetError()
 	}
-	if err != nil {
-		held.client.log(slog.LevelWarn, "cannot record the result of the job", "key", j.key, "error", err)
-	}
+	return err
 }
 
-var errStaleGuard = fmt.Errorf("%w: the guard does not hold: the grant has ended", ErrStale)
-
-// replace writes a run under the guard if the key has not changed, and returns the key afterwards. The
-// condition makes late copies harmless, so the request is repeated until a member responds.
-func (j *onceJob) replace(ctx context.Context, held *Locked, previous *Pair, run Run) (*Pair, error) {
-	inner, err := Txn{
-		If:   []Condition{RevisionIs(j.key, Equal, cmp.Or(previous, &Pair{}).Revision)},
-		Then: []Op{OpPut(j.key, run.encode()), OpGet(j.key)},
-		Else: []Op{OpGet(j.key)},
-	}.request()
-	if err != nil {
-		return nil, err
-	}
-	in := &etcd.TxnRequest{Compare: held.compares(), Success: []*etcd.RequestOp{{Request: &etcd.RequestOp_RequestTxn{RequestTxn: inner}}}}
-	out := &etcd.TxnResponse{}
-
+// record repeats a request until a member responds. Its token makes late copies harmless.
+func (j *onceJob) record(ctx context.Context, held *Locked, request call) error {
 	// The release waits for the result, so this must not queue behind other calls either.
-	request := call{method: "/etcdserverpb.KV/Txn", in: in, out: out, cleanup: true, cluster: held.acquisition.session.cluster}
-	_, err = despiteOutage(ctx, func() (any, error) { return nil, held.client.do(ctx, request) })
-	if err != nil {
-		return nil, recordError("write", j.key, err)
-	}
-	if !out.GetSucceeded() {
-		return nil, errStaleGuard
-	}
-
-	for _, result := range resultOf(out.GetResponses()[0].GetResponseTxn(), out.GetHeader()).Results {
-		if len(result.Pairs) > 0 {
-			return &result.Pairs[0], nil
-		}
-	}
-	return nil, nil
+	request.cleanup, request.cluster = true, held.acquisition.session.cluster
+	return withJobAdvice(despiteOutage(ctx, func() error { return held.client.do(ctx, request) }), j.name)
 }
 
-// despiteOutage repeats a call until a member responds or the context ends.
-func despiteOutage[T any](ctx context.Context, try func() (T, error)) (T, error) {
-	result, err := try()
-	for isOutage(err) && sleep(ctx, outagePause) {
-		result, err = try()
-	}
-	if err != nil {
-		err = cmp.Or(context.Cause(ctx), err)
-	}
-	return result, err
-}
-
-// stores reports whether a key has exactly this run. The token in it tells this call's from all others.
-func stores(stored *Pair, run Run) bool { return stored != nil && string(stored.Value) == run.encode() }
-
-// recordError adds the key to the error of a call, as the server's message does not name it.
-func recordError(verb, key string, err error) error {
+// withJobAdvice names the permissions that a refused call needs, as the server's message does not.
+func withJobAdvice(err error, name string) error {
 	if refused, ok := errors.AsType[*RefusedError](err); ok && refused.Code == codes.PermissionDenied {
-		return fmt.Errorf("cannot %s %s: %w; the user needs read and write permission for this key", verb, key, err)
+		return fmt.Errorf("%w; a job needs its lock, and read and write permission for the key once/%s", err, name)
 	}
-	return fmt.Errorf("cannot %s %s: %w", verb, key, err)
+	return err
 }

@@ -3,19 +3,14 @@
 package tenure_test
 
 import (
-	"bytes"
 	"context"
 	"crypto/rand"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"log/slog"
-	"math"
 	"os"
 	"runtime"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -23,7 +18,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	tenure "example.org/tenure.git/clients/go"
-	etcd "example.org/tenure.git/clients/go/internal/wire/etcd"
+	wire "example.org/tenure.git/clients/go/internal/wire/tenure"
 	"example.org/tenure.git/clients/go/tenuretest"
 )
 
@@ -34,9 +29,9 @@ var hourlyWithRetry = tenure.Once{Per: hourly.Per, Slot: hourly.Slot, Retry: tru
 
 var errJob = errors.New("the disk is full")
 
-// clockAt returns the settings for an hourly job on a machine whose clock shows this time after hourly.Slot.
-func clockAt(offset time.Duration) tenure.Once {
-	return tenure.Once{Per: time.Hour}.Shifted(time.Until(hourly.Slot.Add(offset)))
+// hoursLater returns the settings for a later slot than that of hourly.
+func hoursLater(hours time.Duration) tenure.Once {
+	return tenure.Once{Per: time.Hour, Slot: hourly.Slot.Add(hours * time.Hour)}
 }
 
 func returning(err error) func(context.Context, *tenure.Locked, tenure.Run) error {
@@ -74,25 +69,62 @@ func refusedWith(t *testing.T, err error, reason string) {
 	}
 }
 
-func TestOnceRunsEachPeriodOnce(t *testing.T) {
-	lock := connect(t, cluster(t)).Lock(rand.Text())
+func TestOnceRunsEachSlotOnceOnBothServers(t *testing.T) {
+	for _, endpoint := range []string{start(t).endpoint, tenuretest.New(t).Endpoint()} {
+		lock := connect(t, endpoint).Lock("job")
+		never, err := lock.LastRun(t.Context())
+		must(t, err)
+		equal(t, never, nil)
 
-	first := expectRan(t, lock, clockAt(time.Minute), true)
-	equal(t, first.Slot.Unix(), hourly.Slot.Unix())
-	equal(t, first.State, tenure.RunSucceeded)
-	equal(t, first.PID, int64(os.Getpid()))
-	equal(t, expectRan(t, lock, clockAt(50*time.Minute), false), first)
-	// The first run may have been started by hand.
-	equal(t, lastRun(t, lock).Triggered.Sub(hourly.Slot).Round(time.Minute), 50*time.Minute)
+		first := expectRan(t, lock, hourly, true)
+		equal(t, first.Slot.Unix(), hourly.Slot.Unix())
+		equal(t, first.State, tenure.RunSucceeded)
+		equal(t, first.PID, int64(os.Getpid()))
+		equal(t, expectRan(t, lock, hourly, false), first)
 
-	second := expectRan(t, lock, clockAt(61*time.Minute), true)
-	equal(t, second.Attempt, 1)
-	equal(t, expectRan(t, lock, hourlyWithRetry, false), second)
+		failed, _, _ := lock.DoOnce(t.Context(), hoursLater(1), returning(errJob))
+		equal(t, failed.Attempt, 1)
+		equal(t, failed.LastSuccess, first.Finished)
+		equal(t, expectRan(t, lock, hourlyWithRetry, false), failed)
 
-	// Slots of other periods are compared as times. Weeks start on Thursdays, as 1970 did.
-	expectRan(t, lock, tenure.Once{Per: 24 * time.Hour}.Shifted(time.Until(hourly.Slot.Add(5*time.Hour))), false)
-	week := expectRan(t, lock, tenure.Once{Per: 7 * 24 * time.Hour}, true)
-	equal(t, week.Slot.UTC().Weekday(), time.Thursday)
+		// Weeks start on Thursdays, as 1970 did.
+		week := expectRan(t, lock, tenure.Once{Per: 7 * 24 * time.Hour}, true)
+		equal(t, week.Slot.UTC().Weekday(), time.Thursday)
+	}
+}
+
+func TestOncePassesItsSettingsAndTheServersWarningOn(t *testing.T) {
+	lines, logger := recordLog()
+	db := connect(t, start(t).endpoint, logger)
+
+	daily := tenure.Once{Per: 24 * time.Hour, TimeZone: "Asia/Tokyo", OverdueAfter: 1500 * time.Millisecond}
+	run := expectRan(t, db.Lock("job"), daily, true)
+	equal(t, run.Slot.UTC().Hour(), 15)
+	equal(t, run.TimeZone, daily.TimeZone)
+	equal(t, run.Overdue.Sub(run.Started), 2*time.Second)
+	equal(t, lastRun(t, db.Lock("job")), run)
+
+	expectRan(t, db.Lock("other"), tenure.Once{Slot: time.Now().Add(time.Minute), OverdueAfter: -1}, true)
+	equal(t, lastRun(t, db.Lock("other")).Overdue.IsZero(), true)
+	expectRan(t, db.Lock("other"), tenure.Once{Per: time.Hour}, false)
+	awaitLine(t, lines, "another period", "once/other")
+}
+
+func TestOnceOutlastsAnOutageAtEachStep(t *testing.T) {
+	var failures sync.Map
+	db := connect(t, tenuretest.New(t).Endpoint(), tenure.Timeout(time.Second), intercept("", func(call exchange) error {
+		switch call.in.(type) {
+		case *wire.CheckJobRequest, *wire.StartJobRequest, *wire.FinishJobRequest:
+			began, _ := failures.LoadOrStore(fmt.Sprintf("%T", call.in), time.Now())
+			if time.Since(began.(time.Time)) < 1200*time.Millisecond {
+				return errCut
+			}
+		}
+		return call.pass()
+	}))
+
+	expectRan(t, db.Lock("job"), hourly, true)
+	equal(t, lastRun(t, db.Lock("job")).State, tenure.RunSucceeded)
 }
 
 func TestOnceFollowsTheClockOfTheTestServer(t *testing.T) {
@@ -102,6 +134,9 @@ func TestOnceFollowsTheClockOfTheTestServer(t *testing.T) {
 		expectRan(t, lock, tenure.Once{Per: time.Hour}, true)
 		server.Advance(time.Hour)
 	}
+
+	_, _, err := lock.DoOnce(t.Context(), tenure.Once{Per: time.Hour, TimeZone: "Asia/Tokyo"}, returning(nil))
+	mentions(t, err, "the test server has no time zones")
 }
 
 func TestOnceRefusesInvalidSettingsBeforeAnyRequest(t *testing.T) {
@@ -115,10 +150,6 @@ func TestOnceRefusesInvalidSettingsBeforeAnyRequest(t *testing.T) {
 	for _, period := range []time.Duration{0, -time.Hour, 3600, 500 * time.Millisecond, 1500 * time.Millisecond} {
 		refuses(db.Lock("job"), tenure.Once{Per: period}, "whole number of seconds")
 	}
-	refuses(db.Lock("job"), tenure.Once{Slot: time.Unix(-1, 0)}, "1970")
-	refuses(db.Lock("job"), tenure.Once{Per: time.Hour, TimeZone: "London"}, "Europe/London")
-	refuses(db.Lock("job"), tenure.Once{Per: time.Hour, TimeZone: "Local"}, "all hosts")
-	refuses(db.Lock("job"), tenure.Once{Slot: time.Unix(time.Now().UnixMilli(), 0)}, "9999")
 	refuses(db.Lock("job", tenure.Shared()), hourly, "exclusive")
 	refuses(db.Lock("job", tenure.Permits(1, 2)), hourly, "exclusive")
 	refuses(db.LockAll([]string{"a", "b"}), hourly, "exactly one")
@@ -128,19 +159,23 @@ func TestOnceRefusesInvalidSettingsBeforeAnyRequest(t *testing.T) {
 	equal(t, db.State(), "")
 }
 
-func TestOnceRefusesAClockFarInTheFuture(t *testing.T) {
-	lock := connect(t, cluster(t)).Lock(rand.Text())
-
-	future := time.Now().Add(48 * time.Hour)
-	for _, once := range []tenure.Once{tenure.Once{Per: time.Hour}.Shifted(48 * time.Hour), {Slot: future}} {
-		_, ran, err := lock.DoOnce(t.Context(), once, returning(nil))
-		mentions(t, err, "ahead of the server's clock")
-		refusedWith(t, err, "SLOT_IN_FUTURE")
+func TestOnceReturnsTheServersRefusals(t *testing.T) {
+	db := connect(t, start(t).endpoint)
+	refusal := func(once tenure.Once) error {
+		_, ran, err := db.Lock("job").DoOnce(t.Context(), once, returning(nil))
 		equal(t, ran, false)
+		return err
 	}
 
-	expectRan(t, lock, tenure.Once{Per: time.Second}, true)
-	expectRan(t, lock, tenure.Once{Per: time.Second}.Shifted(4*time.Minute), true)
+	mentions(t, refusal(tenure.Once{Slot: time.Unix(-1, 0)}), "1970")
+	mentions(t, refusal(tenure.Once{Per: time.Hour, TimeZone: "London"}), "Europe/London")
+	refusedWith(t, refusal(tenure.Once{Slot: time.Now().Add(48 * time.Hour)}), "SLOT_IN_FUTURE")
+
+	expectRan(t, db.Lock("job"), hourly, true)
+	refusedWith(t, refusal(tenure.Once{Slot: time.Unix(20200101, 0)}), "SLOT_IN_PAST")
+
+	put(t, db, "once/job", "{}")
+	refusedWith(t, refusal(hourly), "INVALID_RUN")
 }
 
 func TestOnceRepeatsAFailedSlotOnlyWithRetry(t *testing.T) {
@@ -203,13 +238,13 @@ func TestOnceDoesNotOverlapAJobLongerThanItsPeriod(t *testing.T) {
 	var successor <-chan error
 	_, _, err := connect(t, endpoints).Lock(name).DoOnce(t.Context(), hourly, func(ctx context.Context, _ *tenure.Locked, own tenure.Run) error {
 		// The same slot is skipped without waiting. A later one waits until it ends, or as long as Wait says.
-		equal(t, expectRan(t, other, clockAt(time.Minute), false), own)
+		equal(t, expectRan(t, other, hourly, false), own)
 		_, _, err := other.DoOnce(t.Context(), tenure.Once{Per: time.Second}, returning(errJob))
 		is(t, err, tenure.ErrBusy)
 
 		awaitWaiters(t, other, 0)
 		successor = background(func() error {
-			_, _, err := patient.DoOnce(t.Context(), tenure.Once{Per: time.Hour, Slot: hourly.Slot.Add(time.Hour)}, returning(errJob))
+			_, _, err := patient.DoOnce(t.Context(), hoursLater(1), returning(errJob))
 			return err
 		})
 		awaitWaiters(t, other, 1)
@@ -222,76 +257,43 @@ func TestOnceDoesNotOverlapAJobLongerThanItsPeriod(t *testing.T) {
 func TestOnceSkipsWhileTheSimultaneousHostStillHoldsTheLock(t *testing.T) {
 	for _, options := range [][]tenure.LockOption{nil, {tenure.Wait(0)}} {
 		endpoints, name := cluster(t), rand.Text()
-		db := connect(t, endpoints)
-		held := acquire(t, db.Lock(name))
 		lock := connect(t, endpoints).Lock(name, options...)
 
-		var run tenure.Run
-		result := background(func() (err error) {
-			run, _, err = lock.DoOnce(t.Context(), tenure.Once{Slot: hourly.Slot}, returning(errJob))
-			return err
-		})
-		awaitWaiters(t, db.Lock(name), 1)
-		put(t, db, "once/"+name, tenure.Run{Slot: hourly.Slot, State: tenure.RunStarted, Token: held.Token()}.Encode())
-
-		must(t, next(t, result))
-		equal(t, run.Token, held.Token())
-		equal(t, len(inspect(t, lock).Waiters), 0)
-	}
-}
-
-func TestOnceReadsTheRecordAgainAfterATimeout(t *testing.T) {
-	for _, state := range []string{"running", "interrupted", "previous", "succeeded"} {
-		t.Run(state, func(t *testing.T) {
-			t.Parallel()
-			server := tenuretest.New(t)
-			db := connect(t, server.Endpoint())
-			record := tenure.Run{Slot: hourly.Slot, State: tenure.RunStarted, Token: acquire(t, db.Lock("job")).Token()}
-			switch state {
-			case "interrupted":
-				record.Token++
-			case "previous":
-				record.Slot = hourly.Slot.Add(-time.Hour)
-			case "succeeded":
-				record.State, record.Token = tenure.RunSucceeded, 0
-			}
-
-			// The record appears after the first read, and polls fail.
-			var reads atomic.Int32
-			hidden := intercept("/Range", func(call exchange) error {
-				switch reads.Add(1) {
-				case 1:
-					defer put(t, db, "once/job", record.Encode())
-				case 2:
-					<-call.ctx.Done()
-					return errCut
-				default:
-					if len(inspect(t, db.Lock("job")).Waiters) > 0 {
-						return errCut
-					}
-				}
-				return call.pass()
+		var skipped tenure.Run
+		var result <-chan error
+		first := connect(t, endpoints, interceptFirst("/Start", func(call exchange) error {
+			result = background(func() (err error) {
+				skipped, _, err = lock.DoOnce(t.Context(), tenure.Once{Slot: hourly.Slot}, returning(errJob))
+				return err
 			})
-			lock := connect(t, server.Endpoint(), hidden).Lock("job", tenure.Wait(0))
+			awaitWaiters(t, lock, 1)
+			return call.pass()
+		}))
 
-			run, ran, err := lock.DoOnce(t.Context(), hourlyWithRetry, returning(errJob))
-			equal(t, ran, false)
-			if state == "interrupted" || state == "previous" {
-				is(t, err, tenure.ErrBusy)
-				return
-			}
-			must(t, err)
-			equal(t, run.State, record.State)
+		_, _, err := first.Lock(name).DoOnce(t.Context(), hourly, func(_ context.Context, _ *tenure.Locked, own tenure.Run) error {
+			must(t, next(t, result))
+			equal(t, skipped, own)
+			equal(t, len(inspect(t, lock).Waiters), 0)
+			return nil
 		})
+		must(t, err)
 	}
 }
 
-func TestOnceCountsAttemptsFromAnyRecord(t *testing.T) {
-	db := connect(t, tenuretest.New(t).Endpoint())
-	for stored, want := range map[int64]int64{-1: 2, 0: 2, 2: 3, math.MaxInt64: math.MaxInt64} {
-		put(t, db, "once/job", tenure.Run{Slot: hourly.Slot, State: tenure.RunFailed, Attempt: stored}.Encode())
-		equal(t, expectRan(t, db.Lock("job"), hourlyWithRetry, true).Attempt, want)
-	}
+func TestOnceWithRetrySkipsAfterItsWaitOnlyIfTheSlotIsRunning(t *testing.T) {
+	server := tenuretest.New(t)
+	other := connect(t, server.Endpoint()).Lock("job", tenure.Wait(0))
+
+	_, _, err := connect(t, server.Endpoint()).Lock("job").DoOnce(t.Context(), hourly, func(_ context.Context, _ *tenure.Locked, own tenure.Run) error {
+		equal(t, expectRan(t, other, hourlyWithRetry, false), own)
+
+		server.BreakLock("job", "drill")
+		acquire(t, other)
+		_, _, err := other.DoOnce(t.Context(), hourlyWithRetry, returning(errJob))
+		is(t, err, tenure.ErrBusy)
+		return nil
+	})
+	mentions(t, err, "drill")
 }
 
 func TestOnceSurvivesLostAndLateWrites(t *testing.T) {
@@ -303,10 +305,11 @@ func TestOnceSurvivesLostAndLateWrites(t *testing.T) {
 
 	for _, executed := range []bool{true, false} {
 		var writes []exchange
-		lossy := intercept("/Txn", func(call exchange) error {
+		lossy := intercept("", func(call exchange) error {
 			// The first copy of the start is lost. So is that of the result, and then the start arrives late.
-			text := call.in.(*etcd.TxnRequest).String()
-			if len(writes) > 0 && (len(writes) > 1 || !strings.Contains(text, "succeeded")) {
+			_, isStart := call.in.(*wire.StartJobRequest)
+			_, isFinish := call.in.(*wire.FinishJobRequest)
+			if !(isStart && len(writes) == 0 || isFinish && len(writes) == 1) {
 				return call.pass()
 			}
 			writes = append(writes, call)
@@ -315,7 +318,7 @@ func TestOnceSurvivesLostAndLateWrites(t *testing.T) {
 			}
 			if len(writes) == 2 {
 				// The client may have closed the connection of the first copy by now.
-				must(t, late.Invoke(t.Context(), "/etcdserverpb.KV/Txn", writes[0].in, &etcd.TxnResponse{}))
+				must(t, late.Invoke(t.Context(), "/tenure.v1.Jobs/Start", writes[0].in, &wire.StartJobResponse{}))
 			}
 			return errCut
 		})
@@ -326,16 +329,13 @@ func TestOnceSurvivesLostAndLateWrites(t *testing.T) {
 		equal(t, len(writes), 2)
 		equal(t, run.Attempt, 1)
 		equal(t, lastRun(t, db.Lock(name)), run)
-		stored, err := db.KV().Get(t.Context(), "once/"+name)
-		must(t, err)
-		equal(t, stored.Version, 2)
 	}
 }
 
 func TestOnceCancelledDuringTheFirstWriteUsesTheSlotOnlyIfItWasWritten(t *testing.T) {
 	for _, executed := range []bool{true, false} {
 		ctx, cancel := context.WithCancel(t.Context())
-		lock := connect(t, cluster(t), interceptFirst("/Txn", func(call exchange) error {
+		lock := connect(t, cluster(t), interceptFirst("/Start", func(call exchange) error {
 			if executed {
 				must(t, call.pass())
 			}
@@ -352,15 +352,17 @@ func TestOnceCancelledDuringTheFirstWriteUsesTheSlotOnlyIfItWasWritten(t *testin
 	}
 }
 
-func TestOnceDecidesAgainIfTheKeyChangesBeforeTheWrite(t *testing.T) {
+func TestOnceSkipsASlotThatWasStartedAfterItsCheck(t *testing.T) {
 	endpoints, name := cluster(t), rand.Text()
-	operator := connect(t, endpoints)
-	lock := connect(t, endpoints, interceptFirst("/Txn", func(call exchange) error {
-		put(t, operator, "once/"+name, tenure.Run{Slot: hourly.Slot, State: tenure.RunSucceeded, Host: "operator"}.Encode())
-		return call.pass()
+	var other tenure.Run
+	lock := connect(t, endpoints, interceptFirst("/Check", func(call exchange) error {
+		err := call.pass()
+		other = expectRan(t, connect(t, endpoints).Lock(name), hourly, true)
+		return err
 	})).Lock(name)
 
-	equal(t, expectRan(t, lock, hourly, false).Host, "operator")
+	skipped := expectRan(t, lock, hourly, false)
+	equal(t, skipped, other)
 }
 
 func TestOnceAfterALostGrantLeavesTheSuccessorsRecord(t *testing.T) {
@@ -381,106 +383,25 @@ func TestOnceAfterALostGrantLeavesTheSuccessorsRecord(t *testing.T) {
 	equal(t, lastRun(t, other), retried)
 }
 
-// lineWriter passes on each log record.
-type lineWriter chan string
-
-func (w lineWriter) Write(line []byte) (int, error) {
-	w <- string(line)
-	return len(line), nil
-}
-
 func TestOnceOnlyWarnsIfTheResultCannotBeRecorded(t *testing.T) {
 	server := tenuretest.New(t)
-	lines := make(lineWriter, 100)
-	var grant *tenure.Locked
-	db := connect(t, server.Endpoint(), tenure.Logger(slog.New(slog.NewTextHandler(lines, nil))), intercept("/Txn", func(call exchange) error {
-		if grant != nil {
-			server.BreakLock("job", "drill")
-			next(t, grant.Lost())
-		}
+	lines, logger := recordLog()
+	db := connect(t, server.Endpoint(), logger, intercept("/Finish", func(call exchange) error {
+		server.BreakLock("job", "drill")
 		return call.pass()
 	}))
 
-	run, _, err := db.Lock("job").DoOnce(t.Context(), hourly, func(_ context.Context, held *tenure.Locked, _ tenure.Run) error {
-		grant = held
-		return nil
-	})
+	run, _, err := db.Lock("job").DoOnce(t.Context(), hourly, returning(nil))
 
 	must(t, err)
 	equal(t, run.State, tenure.RunSucceeded)
 	equal(t, lastRun(t, db.Lock("job")).State, tenure.RunStarted)
-	eventually(t, "a warning names the key", func() bool { return strings.Contains(next(t, lines), "key=once/job") })
-}
-
-// A caller stops before or after one of its five requests, or in its job. It loses its lock, and two
-// others with different clocks call. To them it looks killed; then it continues as after a pause.
-func TestOnceNeverStartsAPeriodTwiceWhereverACallerStops(t *testing.T) {
-	const points = 11
-	for stopAt := 1; stopAt <= points; stopAt++ {
-		t.Run(fmt.Sprint(stopAt), func(t *testing.T) {
-			server := tenuretest.New(t)
-			var starts [2]atomic.Int32
-			call := func(db *tenure.Client, offset time.Duration, inJob func()) error {
-				_, _, err := db.Lock("job").DoOnce(t.Context(), clockAt(offset), func(_ context.Context, _ *tenure.Locked, run tenure.Run) error {
-					starts[run.Slot.Sub(hourly.Slot)/time.Hour].Add(1)
-					inJob()
-					return nil
-				})
-				return err
-			}
-			others := func(offsets ...time.Duration) {
-				var group sync.WaitGroup
-				for _, offset := range offsets {
-					db := connect(t, server.Endpoint())
-					group.Go(func() {
-						if err := call(db, offset, func() {}); err != nil {
-							t.Error(err)
-						}
-					})
-				}
-				group.Wait()
-			}
-
-			reached := 0
-			point := func() {
-				if reached++; reached == stopAt {
-					server.BreakLock("job", "stopped")
-					others(time.Minute, 50*time.Minute)
-				}
-			}
-			stopping := func(call exchange) error {
-				point()
-				defer point()
-				return call.pass()
-			}
-			var db *tenure.Client
-			var hasRead atomic.Bool
-			reading := func(call exchange) error {
-				// The number of polls during the wait varies, so they are not counted.
-				if hasRead.Swap(true) && !db.IsUnderGrant(call.ctx) {
-					return call.pass()
-				}
-				return stopping(call)
-			}
-			db = connect(t, server.Endpoint(), intercept("/Range", reading), intercept("/Inspect", stopping), intercept("/Txn", stopping))
-			_ = call(db, 30*time.Minute, point)
-
-			equal(t, reached >= stopAt, true)
-			// Points 8 and 9 follow the recorded start. At 8, the caller may or may not notice its loss.
-			if count := starts[0].Load(); count > 1 || count == 0 && stopAt != 8 {
-				t.Fatalf("the period was started %d times", count)
-			}
-			before := starts[0].Load()
-			others(55*time.Minute, 61*time.Minute, 65*time.Minute)
-			equal(t, starts[0].Load(), before)
-			equal(t, starts[1].Load(), 1)
-		})
-	}
+	awaitLine(t, lines, "cannot record", "name=job")
 }
 
 func TestOnceStartsNothingAfterAPauseThatOutlastsTheGrant(t *testing.T) {
 	server := tenuretest.New(t)
-	lock := connect(t, server.Endpoint(), interceptFirst("/Txn", func(call exchange) error {
+	lock := connect(t, server.Endpoint(), interceptFirst("/Start", func(call exchange) error {
 		defer server.Advance(time.Hour)
 		return call.pass()
 	})).Lock("job")
@@ -511,37 +432,4 @@ func TestOnceNamesTheKeyThatAUserMayNotAccess(t *testing.T) {
 	}
 	expectRan(t, lockOf("writer"), hourly, true)
 	equal(t, lastRun(t, lockOf("reader")).State, tenure.RunSucceeded)
-}
-
-func TestOnceRecordHasTheSharedFormat(t *testing.T) {
-	samples := readOnceSamples(t)
-	db := connect(t, tenuretest.New(t).Endpoint())
-	lock := db.Lock("job")
-
-	put(t, db, "once/job", string(samples.Written))
-	run := expectRan(t, lock, hourly, false)
-	var compact bytes.Buffer
-	must(t, json.Compact(&compact, samples.Written))
-	equal(t, run.Encode(), compact.String())
-	equal(t, *run.ExitCode, 3)
-	run.ExitCode = nil
-	equal(t, run, tenure.Run{
-		Slot: time.Unix(1798236000, 0), Period: time.Hour, Host: "web-1", PID: 4711, Token: 9007199254740993, Attempt: 2,
-		State: tenure.RunFailed, Started: time.UnixMilli(1798236000123), Finished: time.UnixMilli(1798236004567),
-		Error: `no space on "/srv/größe"`,
-	})
-
-	for _, value := range samples.Readable {
-		put(t, db, "once/job", value)
-		equal(t, expectRan(t, lock, hourly, false).Slot.Unix(), 1798236000)
-	}
-	for _, value := range append(samples.Unreadable, "{\"slot\":5,\"state\":\"started\",\"host\":\"\xff\"}") {
-		put(t, db, "once/job", value)
-		for _, once := range []tenure.Once{hourly, hourlyWithRetry} {
-			_, _, err := lock.DoOnce(t.Context(), once, returning(nil))
-			mentions(t, err, "once/job")
-			mentions(t, err, "deleting the key resets the job")
-			refusedWith(t, err, "INVALID_RUN")
-		}
-	}
 }

@@ -3,69 +3,84 @@
 package tenure
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"time"
+
+	wire "example.org/tenure.git/clients/go/internal/wire/tenure"
 )
 
-// oncePollInterval is the time between a waiter's reads of the record.
+// oncePollInterval is the time between a waiter's checks of the slot.
 // Even on a slow disk, a free lock is granted sooner.
 const oncePollInterval = time.Second
 
 // errSlotDone ends a wait for the lock.
 var errSlotDone = errors.New("another caller has started the slot")
 
-// acquire returns either the lock, or the run because of which the slot is skipped.
-func (j *onceJob) acquire(ctx context.Context) (*Locked, *Run, error) {
-	giveUp := fromNow(j.waitLimit())
-	last, err := j.readUntil(ctx, giveUp, j.lock.LastRun)
-	// After an outage, the key is read again under the lock.
-	if err != nil && (!isOutage(err) || giveUp.until() == 0) {
+// acquire returns either the lock, or the response because of which the slot is skipped.
+func (j *onceJob) acquire(ctx context.Context) (*Locked, *wire.CheckJobResponse, error) {
+	// Until the server has named the end of the slot, a whole period stands in for it.
+	giveUp := fromNow(j.waitLimit(time.Duration(j.trigger.GetPeriodS()) * time.Second))
+	first, err := j.checkUntil(ctx, giveUp)
+	switch {
+	case isOutage(err) && giveUp.until() > 0:
+		// Start decides in any case.
+	case err != nil:
 		return nil, nil, err
-	}
-	if j.isDone(last) {
-		return nil, last, nil
+	case first.GetOutcome() == wire.CheckJobResponse_DONE:
+		return nil, first, nil
+	default:
+		giveUp = min(giveUp, fromNow(j.waitLimit(time.Unix(first.GetSlotEnd(), 0).Sub(wallClock()))))
 	}
 
-	held, last, err := j.acquireUnlessDone(ctx, giveUp)
+	held, done, err := j.acquireUnlessDone(ctx, giveUp)
 	if !errors.Is(err, ErrBusy) || errors.Is(err, ErrDeadlock) {
-		return held, last, err
+		return held, done, err
 	}
 	busy := err
 
-	if last, err = j.readUntil(ctx, now(), j.doneOrRunning); err != nil || last != nil {
-		return nil, last, err
+	// The slot is not due while another caller runs it, even if this one would retry it.
+	last, err := j.checkUntil(ctx, now())
+	if err != nil || last.GetOutcome() == wire.CheckJobResponse_DUE {
+		return nil, nil, cmp.Or(err, busy)
 	}
-	return nil, nil, busy
+	return nil, last, nil
 }
 
 // waitLimit returns the lock's limit, or by default the time until the slot ends.
-func (j *onceJob) waitLimit() time.Duration {
-	if j.lock.wait == forever && j.once.Per > 0 {
-		return max(j.slotEnd.Sub(j.once.now()), onceWaitMin)
+func (j *onceJob) waitLimit(untilSlotEnd time.Duration) time.Duration {
+	if j.lock.wait == forever && j.trigger.GetPeriodS() > 0 {
+		return max(untilSlotEnd, onceWaitMin)
 	}
 	return max(j.lock.wait, onceWaitMin)
 }
 
-// readUntil treats a read like the request for the lock: it outlasts outages until the limit, and is
+func (j *onceJob) check(ctx context.Context) (*wire.CheckJobResponse, error) {
+	in, out := &wire.CheckJobRequest{Name: j.name, Trigger: j.trigger}, &wire.CheckJobResponse{}
+	err := j.lock.client.do(ctx, call{method: "/tenure.v1.Jobs/Check", in: in, out: out})
+	return out, withJobAdvice(err, j.name)
+}
+
+// checkUntil treats a check like the request for the lock: it outlasts outages until the limit, and is
 // cut off soon after.
-func (j *onceJob) readUntil(ctx context.Context, giveUp moment, read func(context.Context) (*Run, error)) (*Run, error) {
+func (j *onceJob) checkUntil(ctx context.Context, giveUp moment) (*wire.CheckJobResponse, error) {
 	if giveUp == never {
-		return read(ctx)
+		return j.check(ctx)
 	}
 	ctx, entry := j.lock.client.withOverrun(ctx, giveUp)
 	defer j.lock.client.pool.watchdog.release(entry)
 
 	client := j.lock.client
 	earlier := client.pool.lastFault.Load()
-	last, err := read(ctx)
+	last, err := j.check(ctx)
 	for mayPass(err, nil) && giveUp.until() > 0 {
 		if client.admission(markNested(ctx, client.enclosing(ctx))).Err() != nil {
 			return nil, ErrClosed
 		}
 		sleep(ctx, outagePause)
-		last, err = read(ctx)
+		last, err = j.check(ctx)
 	}
 	if errors.Is(err, errOverrun) {
 		err = fmt.Errorf("%w: %v: %v", ErrUnavailable, err, client.pool.faultAfter(earlier))
@@ -73,25 +88,9 @@ func (j *onceJob) readUntil(ctx context.Context, giveUp moment, read func(contex
 	return last, err
 }
 
-// doneOrRunning returns the run because of which the slot is not due, or nil.
-func (j *onceJob) doneOrRunning(ctx context.Context) (*Run, error) {
-	last, err := j.lock.LastRun(ctx)
-	if err != nil || j.isDone(last) {
-		return last, err
-	}
-
-	// The slot is not due while another caller runs it, even if this one would retry it.
-	if j.isAttemptedBy(last) && last.Token > 0 {
-		if running, err := j.lock.CheckToken(ctx, last.Token); err != nil || running {
-			return last, err
-		}
-	}
-	return nil, nil
-}
-
-// acquireUnlessDone waits for the lock and polls the record, so that the caller need not wait for the end
+// acquireUnlessDone waits for the lock and polls the slot, so that the caller need not wait for the end
 // of another host's job.
-func (j *onceJob) acquireUnlessDone(ctx context.Context, giveUp moment) (*Locked, *Run, error) {
+func (j *onceJob) acquireUnlessDone(ctx context.Context, giveUp moment) (*Locked, *wire.CheckJobResponse, error) {
 	limited := *j.lock
 	if giveUp != never {
 		limited.wait = max(giveUp.until(), onceWaitMin)
@@ -104,7 +103,7 @@ func (j *onceJob) acquireUnlessDone(ctx context.Context, giveUp moment) (*Locked
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 
-	polled := make(chan *Run, 1)
+	polled := make(chan *wire.CheckJobResponse, 1)
 	go func() {
 		polled <- j.pollUntilDone(ctx)
 		cancel(errSlotDone)
@@ -118,12 +117,12 @@ func (j *onceJob) acquireUnlessDone(ctx context.Context, giveUp moment) (*Locked
 	return held, nil, err
 }
 
-// pollUntilDone returns the run that rules out the slot, or nil when the context ends. Errors are left to
-// the read after the wait.
-func (j *onceJob) pollUntilDone(ctx context.Context) *Run {
+// pollUntilDone returns the response that rules out the slot, or nil when the context ends. Errors are left
+// to the call after the wait.
+func (j *onceJob) pollUntilDone(ctx context.Context) *wire.CheckJobResponse {
 	for sleep(ctx, oncePollInterval) {
-		if last, _ := j.lock.LastRun(ctx); j.isDone(last) {
-			return last
+		if response, err := j.check(ctx); err == nil && response.GetOutcome() == wire.CheckJobResponse_DONE {
+			return response
 		}
 	}
 	return nil

@@ -82,7 +82,7 @@ type replica struct {
 	db *tenure.Client
 	// election belongs to the leader's client.
 	election *tenure.Election
-	log      lineWriter
+	log      logLines
 	// updates has each update that was sent: "ineligible", or its rank.
 	updates chan string
 }
@@ -92,7 +92,7 @@ func standBehindLeader(t *testing.T, endpoints string, options ...tenure.Option)
 	t.Helper()
 	r := &replica{
 		rankSource: newRankSource(returns(100)), election: connect(t, endpoints).Election(t.Name()),
-		log: make(lineWriter, 1000), updates: make(chan string, 1000),
+		log: make(logLines, 1000), updates: make(chan string, 1000),
 	}
 	terms, _ := lead(t.Context(), r.election, "primary")
 	next(t, terms)

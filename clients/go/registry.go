@@ -332,7 +332,7 @@ func (r *Registered) Deregister(ctx context.Context) error {
 func (r *Registered) leave(ctx context.Context) error {
 	if serving := r.client.serving; r.client.isGraceful.Load() {
 		in := &wire.SetInstanceRequest{Change: &wire.SetInstanceRequest_Drain{Drain: &wire.Drain{}}, Force: true}
-		_, err := despiteOutage(serving, func() (any, error) { return nil, r.set(serving, in) })
+		err := despiteOutage(serving, func() error { return r.set(serving, in) })
 		if err != nil && serving.Err() == nil {
 			r.client.log(slog.LevelWarn, "cannot drain the instance", "service", in.GetService(), "id", in.GetId(), "error", err)
 		}

@@ -3,6 +3,7 @@
 package tenure
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -97,4 +98,16 @@ func mayPass(err error, session *Session) bool {
 // isPassingOutage reports whether a waiter repeats a request after this error.
 func isPassingOutage(err error) bool {
 	return isOutage(err) && !errors.Is(err, ErrTLS) && !errors.Is(err, ErrClusterChanged)
+}
+
+// despiteOutage repeats a call until a member responds or the context ends.
+func despiteOutage(ctx context.Context, try func() error) error {
+	err := try()
+	for isOutage(err) && sleep(ctx, outagePause) {
+		err = try()
+	}
+	if err != nil {
+		return cmp.Or(context.Cause(ctx), err)
+	}
+	return nil
 }

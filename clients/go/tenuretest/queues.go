@@ -248,8 +248,11 @@ func (s *Server) inspect(in *wire.InspectLockRequest) (proto.Message, error) {
 }
 
 func (s *Server) checkToken(in *wire.CheckLockTokenRequest) (proto.Message, error) {
-	hasToken := func(holder *place) bool { return holder.token == in.GetToken() }
-	return &wire.CheckLockTokenResponse{Current: slices.ContainsFunc(s.queue(s.locks, in.GetName()).holders, hasToken)}, nil
+	return &wire.CheckLockTokenResponse{Current: s.isHeld(in.GetName(), in.GetToken())}, nil
+}
+
+func (s *Server) isHeld(name string, token int64) bool {
+	return slices.ContainsFunc(s.queue(s.locks, name).holders, func(holder *place) bool { return holder.token == token })
 }
 
 func (s *Server) release(in *wire.ReleaseLockRequest) (proto.Message, error) {

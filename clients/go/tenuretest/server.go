@@ -7,7 +7,8 @@
 //	err = held.Check()          // A tenure.LostError.
 //
 // It has keys, leases, locks, elections and the registry in the simplest form that behaves the same:
-// one member, nothing on disk, and no time but what Advance lets pass.
+// one member, nothing on disk, and no time but what Advance lets pass. Scheduled jobs have periods in UTC or
+// named slots, and no key.
 package tenuretest
 
 import (
@@ -45,6 +46,7 @@ type Server struct {
 	locks     map[string]*queue
 	elections map[string]*queue
 	instances map[[2]string]*wire.Instance
+	runs      map[string]*wire.JobRun
 }
 
 type session struct {
@@ -64,7 +66,7 @@ func New(t testing.TB) *Server {
 	s := &Server{
 		endpoint: listener.Addr().String(), changed: make(chan struct{}), revision: 1,
 		keys: map[string]*etcd.KeyValue{}, sessions: map[int64]*session{}, locks: map[string]*queue{},
-		elections: map[string]*queue{}, instances: map[[2]string]*wire.Instance{},
+		elections: map[string]*queue{}, instances: map[[2]string]*wire.Instance{}, runs: map[string]*wire.JobRun{},
 	}
 	methods := s.methods()
 	server := grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
@@ -151,6 +153,10 @@ func (s *Server) methods() map[string]method {
 		"/tenure.v1.Locks/CheckToken":          unary(s, s.checkToken),
 		"/tenure.v1.Locks/Acquire":             following(s.acquire),
 		"/tenure.v1.Locks/Release":             unary(s, s.release),
+		"/tenure.v1.Jobs/Check":                unary(s, s.checkJob),
+		"/tenure.v1.Jobs/Start":                unary(s, s.startJob),
+		"/tenure.v1.Jobs/Finish":               unary(s, s.finishJob),
+		"/tenure.v1.Jobs/Inspect":              unary(s, s.inspectJob),
 		"/tenure.v1.Elections/Stand":           unary(s, s.standOnce),
 		"/tenure.v1.Elections/UpdateCandidate": unary(s, s.updateCandidate),
 		"/tenure.v1.Elections/History":         unary(s, s.history),

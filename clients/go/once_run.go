@@ -1,0 +1,73 @@
+// The latest run of a scheduled job.
+
+package tenure
+
+import (
+	"time"
+
+	wire "example.org/tenure.git/clients/go/internal/wire/tenure"
+)
+
+// RunState is the recorded state of a run.
+type RunState string
+
+const (
+	// RunStarted means that no result is recorded. The job is running if its token still holds the
+	// lock; otherwise it was interrupted.
+	RunStarted RunState = "started"
+	// RunSucceeded means that the job ended without an error.
+	RunSucceeded RunState = "succeeded"
+	// RunFailed means that the job ended with an error.
+	RunFailed RunState = "failed"
+)
+
+// Run is one run of a scheduled job.
+type Run struct {
+	// Slot is the scheduled time that identifies the run.
+	Slot time.Time
+	// Period is 0 if the run had an explicit slot and no period.
+	Period time.Duration
+	Host   string
+	PID    int64
+	Token  int64
+	// Attempt counts the starts of this slot, from 1.
+	Attempt int64
+	State   RunState
+	// Started and Finished are read from the server's clock. Finished is zero until there is a result.
+	Started, Finished time.Time
+	// ExitCode is nil unless the command line recorded the result.
+	ExitCode *int64
+	// Error has the first 256 bytes of the error of a job that a library ran.
+	Error string
+	// TimeZone is the setting of Once, and empty for UTC.
+	TimeZone string
+	// Overdue is the time from which the job is overdue unless it starts again, or zero for never.
+	Overdue time.Time
+	// LastSuccess is the end of the job's latest successful run, or zero if none is known.
+	LastSuccess time.Time
+}
+
+func runOf(run *wire.JobRun) Run {
+	state := RunStarted
+	switch run.GetState() {
+	case wire.JobRun_SUCCEEDED:
+		state = RunSucceeded
+	case wire.JobRun_FAILED:
+		state = RunFailed
+	}
+
+	return Run{
+		Slot: time.Unix(run.GetSlot(), 0), Period: time.Duration(run.GetPeriodS()) * time.Second,
+		Host: run.GetHost(), PID: run.GetPid(), Token: run.GetToken(), Attempt: run.GetAttempt(), State: state,
+		Started: time.UnixMilli(run.GetStartedUnixMs()), Finished: optionalTime(run.GetFinishedUnixMs()),
+		ExitCode: run.ExitCode, Error: run.GetError(), TimeZone: run.GetTimeZone(),
+		Overdue: optionalTime(run.GetOverdueUnixMs()), LastSuccess: optionalTime(run.GetLastSuccessUnixMs()),
+	}
+}
+
+func optionalTime(unixMs int64) time.Time {
+	if unixMs == 0 {
+		return time.Time{}
+	}
+	return time.UnixMilli(unixMs)
+}
