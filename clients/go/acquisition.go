@@ -53,6 +53,10 @@ type acquisition struct {
 	// channel is created on first use.
 	asked     chan string
 	lastAsked proto.Message
+	// isListening is set once the holder has requested that channel.
+	isListening bool
+	// isStopping is set once a leader has been asked to stop or hand over.
+	isStopping atomic.Bool
 
 	// release gives a valid grant back, and returns true if that has ended the acquisition.
 	release func(interrupts) (bool, error)
@@ -154,6 +158,7 @@ func (a *acquisition) ask(request proto.Message, text string) {
 func (a *acquisition) requests() <-chan string {
 	a.session.lock.Lock()
 	defer a.session.lock.Unlock()
+	a.isListening = true
 	return a.askedChannel()
 }
 

@@ -92,7 +92,8 @@ func (e *Election) Candidates(ctx context.Context) ([]Candidate, error) {
 
 // Lead stands for election, runs lead for one term, and resigns when it returns or panics. The context
 // of lead ends before the server lets others lead; context.Cause then returns a LostError with the
-// reason. Concurrent calls with one candidate ID lead in turn.
+// reason. It also ends at a handover, unless lead has called Handover. The cluster reports a leader that is
+// slow to return after any request to stop. Concurrent calls with one candidate ID lead in turn.
 //
 // The term is recorded as failed if lead panics, or returns an error before it is asked to stop or hand over.
 func (e *Election) Lead(ctx context.Context, candidate Candidate, lead func(context.Context, *Term) error) error {
@@ -252,18 +253,11 @@ type Term struct {
 func (t *Term) Epoch() int64 { return t.epoch }
 
 // Handover receives the successor's ID when a planned switchover asks this leader to return. If it
-// does so in time, the successor leads in the same revision. If it has received the ID and takes longer,
-// the election is reported as vacant until it returns.
+// does so in time, the successor leads in the same revision.
+//
+// Until this method is called, a handover also ends the leader's context, and Check and Lost report it with
+// a LostError. The term stays valid until the leader returns.
 func (t *Term) Handover() <-chan string { return t.acquisition.requests() }
-
-// reportStopping tells the cluster that a term outlasts a handover which its work has received.
-func (a *acquisition) reportStopping() {
-	in := &wire.UpdateCandidateRequest{Name: a.name(), StoppingToken: a.token}
-	request := call{method: "/tenure.v1.Elections/UpdateCandidate", in: in, out: &wire.UpdateCandidateResponse{}}
-	if err := a.session.do(a.life, request); err != nil && a.life.Err() == nil {
-		a.session.client.log(slog.LevelWarn, "cannot report that the leader is stopping", "name", a.name(), "error", err)
-	}
-}
 
 // Proclaim publishes a new value for this leader. It returns ErrStale if the term has ended.
 func (t *Term) Proclaim(ctx context.Context, value string) error {
@@ -281,25 +275,19 @@ func (t *Term) Proclaim(ctx context.Context, value string) error {
 // lead runs the leader's work, and then resigns with its result.
 func (t *Term) lead(ctx context.Context, work func(context.Context, *Term) error) error {
 	return t.run(ctx, func(workCtx context.Context) error {
+		defer context.AfterFunc(workCtx, t.acquisition.noteStopping)()
+
 		// This note stays after a panic, which thus reaches the caller with its own stack.
 		t.failure = "the leader's function did not return"
 		err := work(workCtx, t)
 
 		t.failure = ""
-		if err != nil && ctx.Err() == nil && !t.isAskedToStop() {
+		if err != nil && workCtx.Err() == nil && !t.acquisition.isStopping.Load() {
 			// The error's text may contain secrets.
 			t.failure = "the leader's function returned an error"
 		}
 		return err
 	})
-}
-
-// isAskedToStop reports a loss, the closing of the client, or a pending handover.
-func (t *Term) isAskedToStop() bool {
-	a := t.acquisition
-	a.session.lock.Lock()
-	defer a.session.lock.Unlock()
-	return a.stopCause() != nil || a.lastAsked != nil
 }
 
 // wasLost reports whether a finished term had ended before its resignation. A guarded write can fail

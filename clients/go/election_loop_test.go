@@ -6,8 +6,6 @@ import (
 	"context"
 	"errors"
 	"log/slog"
-	"os"
-	"os/exec"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -155,13 +153,7 @@ func TestRunLogsAnyErrorThatFollowsALossOrARequestToStop(t *testing.T) {
 			case "loss":
 				server.post("/v1/elections/depose", `{"name":"e","token":"%d","skip_delay":true}`, term.Token())
 			case "handover":
-				other := connect(t, server.endpoint).Election("e")
-				background(func() error { return other.Lead(t.Context(), tenure.Candidate{ID: "other"}, nothing) })
-				eventually(t, "the successor waits", func() bool {
-					waiting, err := other.Candidates(t.Context())
-					return err == nil && len(waiting) == 1
-				})
-				server.post("/v1/elections/transfer", `{"name":"e","transfer_id":"t","to_candidate_id":"other"}`)
+				server.transfer(nothing)
 			case "cancel":
 				cancel()
 			case "close":
@@ -172,39 +164,6 @@ func TestRunLogsAnyErrorThatFollowsALossOrARequestToStop(t *testing.T) {
 			awaitLine(t, lines, "stopped with an error", errKilled.Error())
 		})
 	}
-}
-
-func TestTermThatOutlastsAReceivedHandoverIsReported(t *testing.T) {
-	server := start(t)
-	other := connect(t, server.endpoint).Election("e")
-	output := func(arguments ...string) string {
-		command := exec.Command(os.Getenv("TENURE_BIN")+"/tenure", append(arguments, "--endpoints", server.endpoint)...)
-		text, _ := command.CombinedOutput()
-		return string(text)
-	}
-	failTransfer := func() {
-		equal(t, strings.Contains(output("transfer", "e", "--to=other", "--deadline=2s"), "did not hand over"), true)
-	}
-	isReported := func() bool { return strings.Contains(output("why", "e"), "has told its work to stop") }
-
-	must(t, connect(t, server.endpoint).Election("e").Lead(t.Context(), tenure.Candidate{}, func(_ context.Context, term *tenure.Term) error {
-		background(func() error { return other.Lead(t.Context(), tenure.Candidate{ID: "other"}, nothing) })
-		eventually(t, "the successor waits", func() bool {
-			waiting, err := other.Candidates(t.Context())
-			return err == nil && len(waiting) == 1
-		})
-
-		failTransfer()
-		failTransfer()
-		equal(t, isReported(), false)
-
-		go func() { <-term.Handover() }()
-		eventually(t, "the leader is reported", func() bool {
-			failTransfer()
-			return isReported()
-		})
-		return nil
-	}))
 }
 
 func TestRefusedRunLogsEachReasonOnceAndEndsWithItsClient(t *testing.T) {

@@ -61,7 +61,8 @@ func (h *Held) KV() *KV {
 	return &KV{client: h.client, compares: h.compares(), cluster: h.acquisition.session.cluster}
 }
 
-// Lost is closed once the grant has ended, or Shutdown or Close asks its holder to stop.
+// Lost is closed once the grant has ended, or its holder is asked to stop: by Shutdown, by Close, or by a
+// handover for which the leader does not listen.
 func (h *Held) Lost() <-chan struct{} {
 	lost := &h.acquisition.signals.lost
 	if lost.Load() == nil {
@@ -81,8 +82,8 @@ func (h *Held) Remaining() time.Duration {
 	return left
 }
 
-// Check returns a LostError if the grant has ended, or Shutdown or Close asks its holder to stop. It sends
-// no request, so call it before each such step.
+// Check returns a LostError if the grant has ended, or its holder is asked to stop. It sends no request, so
+// call it before each such step.
 func (h *Held) Check() error {
 	err := cmp.Or(h.loss(), h.acquisition.stopCause())
 	if err != nil {
@@ -121,7 +122,7 @@ func (h *Held) runMarked(ctx context.Context, id mark, work func(context.Context
 	defer func() { _ = h.acquisition.endAndWait() }()
 
 	ctx = context.WithValue(ctx, enclosingKey{h.client}, append(h.enclosing, h))
-	if err := cmp.Or(h.Check(), context.Cause(ctx)); err != nil {
+	if err := cmp.Or(h.loss(), context.Cause(ctx)); err != nil {
 		return err
 	}
 	h.client.running.call(id, func() { err = work(ctx) })
@@ -135,13 +136,14 @@ func (h *Held) supervise(ctx context.Context, work func(context.Context) error) 
 	h.acquisition.signals.work.Store(signal)
 	err := work(signal)
 
-	// A result after a loss, or after a request to stop, must not be taken for a whole one.
-	lost := h.loss()
-	if lost == nil && h.acquisition.stopCause() == errClosing {
-		lost = errClosing
+	cause := cmp.Or(h.loss(), h.acquisition.stopCause())
+	if cause != nil && errors.Is(err, context.Canceled) {
+		return cause
 	}
-	if lost != nil && (err == nil && lost != errReleased || errors.Is(err, context.Canceled)) {
-		return lost
+
+	// A result after a loss or the closing must not be taken for a whole one.
+	if err != nil || cause == errReleased || cause == h.acquisition.signals.handover.Load() {
+		return err
 	}
-	return err
+	return cause
 }

@@ -168,13 +168,10 @@ func (s *Session) verify(a *acquisition) {
 	case entry.GetState() != wire.Acquisition_GRANTED || entry.GetToken() != a.token:
 		a.lose(whyRevoked(entry.GetRevocation()))
 	case entry.GetHandover() != nil:
-		a.ask(entry.GetHandover(), entry.GetHandover().GetToCandidateId())
+		a.handOver(entry.GetHandover(), entry.GetHandover().GetToCandidateId())
 	case entry.GetReleaseRequested() != nil:
 		a.ask(entry.GetReleaseRequested(), entry.GetReleaseRequested().GetReason())
 	default:
-		if a.isCandidacy() && a.lastAsked != nil && len(a.asked) == 0 && !a.isEnding {
-			go a.reportStopping()
-		}
 		a.retract()
 	}
 }
