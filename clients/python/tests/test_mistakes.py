@@ -8,7 +8,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 from support import PATIENCE, background, eventually, is_free, shared
 
-from tenure import Client, Lost, OutcomeUnknown, Refused, aio
+from tenure import Client, Closed, OutcomeUnknown, Refused, aio
 
 
 def test_lead_and_register_warn_if_their_result_is_unused(db, name):
@@ -39,7 +39,7 @@ def test_close_leaves_a_handle_to_expire_and_ends_the_waiters(endpoints, other, 
     eventually(lambda: other.lock(name).inspect().waiters)
 
     db.close()
-    assert held.lost and isinstance(waiter.exception(PATIENCE), Lost)
+    assert held.lost and isinstance(waiter.exception(PATIENCE), Closed)
     assert f"before the release of lock {name}" in caplog.text
     state = other.lock(name).inspect()
     assert len(state.holders) == 1 and not state.waiters
