@@ -568,7 +568,7 @@ def test_a_killed_process_keeps_its_slot_until_a_retry(endpoints: str, db: Clien
     assert (retried.ran, retried.run.attempt) == (True, skipped.run.attempt + 1)
 
 
-def test_a_user_needs_only_the_lock_and_the_record(once: Once, member: Member) -> None:
+def test_the_error_names_the_key_that_a_user_may_not_access(once: Once, member: Member) -> None:
     member.start("--bcrypt-cost=4")
     for user in ("root", "none", "READ", "READWRITE"):
         post("/v3/auth/user/add", member.endpoint, name=user, password="example")
@@ -581,7 +581,7 @@ def test_a_user_needs_only_the_lock_and_the_record(once: Once, member: Member) -
     post("/v3/auth/enable", member.endpoint)
 
     for user in ("none", "READ"):
-        with pytest.raises(Refused, match="permission denied"):
+        with pytest.raises(Refused, match=r"once/job.*read and write permission"):
             once(member.endpoint, "job", user=f"{user}:example")
     assert once(member.endpoint, "job", user="READWRITE:example").ran
 

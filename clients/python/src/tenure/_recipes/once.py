@@ -10,7 +10,7 @@ import os
 import signal
 import socket
 import traceback
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterator
 from dataclasses import dataclass, replace
 from datetime import date, datetime
 from typing import Any, Callable, Generic, TypeVar
@@ -24,7 +24,17 @@ from .._holder.acquisition import Acquisition, with_overrun
 from .._holder.scope import Scopes
 from .._holder.shutdown import SHUT_DOWN
 from .._latch import Interrupted, Latch, unless
-from ..errors import Busy, Closed, ClusterChanged, Error, Lost, OutcomeUnknown, Unavailable, Untrusted
+from ..errors import (
+    Busy,
+    Closed,
+    ClusterChanged,
+    Error,
+    Lost,
+    OutcomeUnknown,
+    Refused,
+    Unavailable,
+    Untrusted,
+)
 
 #: The shortest wait for the lock, in seconds. Callers usually arrive in the same second, and the one that
 #: got the lock needs a moment to record its start.
@@ -37,6 +47,7 @@ _RECORD_TIMEOUT = 30
 _ERROR_LENGTH_MAX = 256
 #: The last second of the year 9999, in Unix time.
 _SECONDS_MAX = 253_402_300_799
+_PERMISSION_DENIED = 7
 
 _Value = TypeVar("_Value")
 
@@ -107,7 +118,8 @@ class Job:
 
         Raise `Closed` once a shutdown sets `refusal`.
         """
-        check = await self._within(self.wait_limit(), self._check_early(), refusal)
+        with _explaining_denial(self._name):
+            check = await self._within(self.wait_limit(), self._check_early(), refusal)
         if check.get("outcome") == "DONE":
             self._skip(check)
         elif (slot_end := int(check.get("slot_end", 0))) and not self._has_own_limit:
@@ -170,7 +182,9 @@ class Job:
         request = {**self._request, "token": grant.token, "host": socket.gethostname(), "pid": os.getpid()}
         self._may_have_started = True
         try:
-            response = await unless(despite_outage(lambda: grant.call("/v1/jobs/start", request)), grant.loss)
+            with _explaining_denial(self._name):
+                start = despite_outage(lambda: grant.call("/v1/jobs/start", request))
+                response = await unless(start, grant.loss)
         except Interrupted:
             raise Lost(grant.loss.reason) from None
 
@@ -324,6 +338,18 @@ def _is_from_signal_handler(error: BaseException) -> bool:
         if frame.f_code in handlers or any(argument is caller for argument in arguments):
             return True
     return False
+
+
+@contextlib.contextmanager
+def _explaining_denial(name: str) -> Iterator[None]:
+    """Name the job's key in a denial, as the server's message does not."""
+    try:
+        yield
+    except Refused as error:
+        if error.code != _PERMISSION_DENIED:
+            raise
+        advice = f"the job's lock and the key once/{name} need read and write permission"
+        raise Refused(f"cannot run job {name}: {error}; {advice}", error.code, error.reason) from None
 
 
 def _unix_seconds(slot: float | datetime) -> int:
