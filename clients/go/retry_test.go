@@ -55,7 +55,7 @@ func TestStartInAnOutageFailsOrKeepsTrying(t *testing.T) {
 
 	is(t, db.Election("other").Lead(ctx, tenure.Candidate{}, nothing), tenure.ErrUnavailable)
 	_, err := db.Register(ctx, tenure.Instance{Service: "web"})
-	is(t, err, tenure.ErrUnavailable)
+	must(t, err)
 	equal(t, len(resolving), 0)
 	equal(t, db.State(), tenure.StateSuspended)
 

@@ -145,7 +145,10 @@ func TestHangingReportNeitherDelaysTheResignationNorIsLogged(t *testing.T) {
 	must(t, next(t, background(func() error {
 		return db.Election("e").Lead(ctx, tenure.Candidate{}, func(context.Context, *tenure.Term) error {
 			cancel()
-			<-sent
+			select {
+			case <-sent:
+			case <-t.Context().Done():
+			}
 			return nil
 		})
 	})))
