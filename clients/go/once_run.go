@@ -39,12 +39,15 @@ type Run struct {
 	ExitCode *int64
 	// Error has the first 256 bytes of the error of a job that a library ran.
 	Error string
-	// TimeZone is the setting of Once, and empty for UTC.
-	TimeZone string
-	// Overdue is the time from which the job is overdue unless it starts again, or zero for never.
-	Overdue time.Time
+	// Triggered is the time of the call.
+	Triggered time.Time
+	// TimeZone and OverdueAfter are the settings of Once.
+	TimeZone     string
+	OverdueAfter time.Duration
 	// LastSuccess is the end of the job's latest successful run, or zero if none is known.
 	LastSuccess time.Time
+	// FollowsFailure tells that the previous run failed or was interrupted.
+	FollowsFailure bool
 }
 
 func runOf(run *wire.JobRun) Run {
@@ -56,12 +59,19 @@ func runOf(run *wire.JobRun) Run {
 		state = RunFailed
 	}
 
+	// The server's 0 means never.
+	overdueAfter := time.Duration(run.GetOverdueAfterS()) * time.Second
+	if run.OverdueAfterS != nil && overdueAfter == 0 {
+		overdueAfter = -1
+	}
+
 	return Run{
 		Slot: time.Unix(run.GetSlot(), 0), Period: time.Duration(run.GetPeriodS()) * time.Second,
 		Host: run.GetHost(), PID: run.GetPid(), Token: run.GetToken(), Attempt: run.GetAttempt(), State: state,
 		Started: time.UnixMilli(run.GetStartedUnixMs()), Finished: optionalTime(run.GetFinishedUnixMs()),
 		ExitCode: run.ExitCode, Error: run.GetError(), TimeZone: run.GetTimeZone(),
-		Overdue: optionalTime(run.GetOverdueUnixMs()), LastSuccess: optionalTime(run.GetLastSuccessUnixMs()),
+		Triggered: optionalTime(run.GetTriggerUnixMs()), OverdueAfter: overdueAfter,
+		LastSuccess: optionalTime(run.GetLastSuccessUnixMs()), FollowsFailure: run.GetFollowsFailure(),
 	}
 }
 

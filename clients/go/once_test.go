@@ -101,11 +101,11 @@ func TestOncePassesItsSettingsAndTheServersWarningOn(t *testing.T) {
 	run := expectRan(t, db.Lock("job"), daily, true)
 	equal(t, run.Slot.UTC().Hour(), 15)
 	equal(t, run.TimeZone, daily.TimeZone)
-	equal(t, run.Overdue.Sub(run.Started), 2*time.Second)
+	equal(t, run.OverdueAfter, 2*time.Second)
 	equal(t, lastRun(t, db.Lock("job")), run)
 
 	expectRan(t, db.Lock("other"), tenure.Once{Slot: time.Now().Add(time.Minute), OverdueAfter: -1}, true)
-	equal(t, lastRun(t, db.Lock("other")).Overdue.IsZero(), true)
+	equal(t, lastRun(t, db.Lock("other")).OverdueAfter < 0, true)
 	expectRan(t, db.Lock("other"), tenure.Once{Per: time.Hour}, false)
 	awaitLine(t, lines, "another period", "once/other")
 }

@@ -40,8 +40,8 @@ def test_close_cancels_an_asyncio_job_at_once(other: Client, name: str) -> None:
     assert other.lock(name).last_run().state == "failed"
 
 
-def test_a_block_that_obeys_close_ends_normally(db: Client, name: str) -> None:
-    with db.lock(name) as held:
+def test_a_block_that_obeys_close_raises(db: Client, name: str) -> None:
+    with pytest.raises(Lost, match="closed"), db.lock(name) as held:
         db.close()
         assert held.lost.wait(PATIENCE) and held.remaining
 

@@ -262,7 +262,7 @@ def test_a_job_that_a_leader_has_started_keeps_its_grace(db: Client, other: Clie
         with db.lock(f"{name}/inner"):
             held.check()
 
-    with db.election(name).lead() as term:
+    with pytest.raises(Lost, match="closed"), db.election(name).lead() as term:
         db.lock(name).once(job, per=3600)
     assert other.lock(name).last_run().state == "succeeded"
 

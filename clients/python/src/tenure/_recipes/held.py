@@ -11,8 +11,9 @@ from typing import Any, Callable, Generic, TypeVar
 
 from .._holder.acquisition import Acquisition
 from .._holder.scope import Scopes
-from .._holder.session import Session
+from .._holder.session import CLOSED, Session
 from .._latch import Latch, schedule
+from ..errors import Lost
 from .kv import Kv
 
 _Value = TypeVar("_Value")
@@ -127,11 +128,14 @@ class Block:
             entered.remove(self)
 
     def leave(self, error: BaseException | None) -> None:
-        """End the block. Raise `Lost` if its grant was lost, unless the block failed by itself."""
+        """End the block. Unless it has failed, raise `Lost` after a loss, or if closing asked it to stop."""
         if error is not None:
             self.acquisition.on_error(error)
         elif not self.acquisition.is_released:
             self.acquisition.check()
+            # The block may have returned early.
+            if self.acquisition.stop_request.reason == CLOSED:
+                raise Lost(CLOSED)
 
 
 class _TaskBlock(Block):

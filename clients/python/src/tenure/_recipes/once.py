@@ -74,10 +74,16 @@ class Run:
     exit_code: int | None = None
     #: The first 256 bytes of the error of a job that a library ran.
     error: str | None = None
+    #: When `once` was called.
+    trigger_unix_ms: int | None = None
     #: `None` for UTC.
     time_zone: str | None = None
+    #: The `overdue_after` of the call.
+    overdue_after_s: int | None = None
     #: The end of the job's latest successful run, if one is known.
     last_success_unix_ms: int | None = None
+    #: The previous run failed or was interrupted.
+    follows_failure: bool = False
 
 
 @dataclass(frozen=True)
@@ -382,5 +388,8 @@ def _run_of(run: Message) -> Run:
         exit_code=optional("exit_code"),
         error=run.get("error") or None,
         time_zone=run.get("time_zone") or None,
+        trigger_unix_ms=optional("trigger_unix_ms"),
+        overdue_after_s=optional("overdue_after_s"),
         last_success_unix_ms=optional("last_success_unix_ms"),
+        follows_failure=run.get("follows_failure", False),
     )
