@@ -6,6 +6,7 @@ import { ClosedError } from "./errors.js";
 import type { Acquisition } from "./holder/acquisition.js";
 import { Holder } from "./holder/holder.js";
 import { currentGrants } from "./holder/scope.js";
+import { Latch, waitAny } from "./latch.js";
 import { Election } from "./recipes/election.js";
 import { type AbortOptions, Keys, stopsIn } from "./recipes/keys.js";
 import { Locks } from "./recipes/locks.js";
@@ -13,7 +14,7 @@ import { type RegisterOptions, Registration } from "./recipes/registration.js";
 import { Resolver } from "./recipes/resolver.js";
 import * as validate from "./validate.js";
 
-/** The default grace period, and the default time for code to return once it is asked to stop. */
+/** The default grace period, and the longest wait for code to return once it is asked to stop. */
 const PATIENCE_MS = 5000;
 
 /** A client of one cluster. It connects on first use, and keeps the process alive only during calls. */
@@ -24,7 +25,8 @@ export class Tenure implements AsyncDisposable {
   readonly #holder: Holder;
   readonly #registrations = new Set<Registration>();
   readonly #resolvers = new Map<string, Resolver>();
-  #closing: Promise<unknown> | undefined;
+  /** `close` has stopped waiting, so bare handles no longer keep the client open. */
+  readonly #handlesAbandoned = new Latch();
   #ending: Promise<void> | undefined;
 
   /** @param endpoints `HOST:PORT` or URLs. Default: `TENURE_ENDPOINTS`, or else 127.0.0.1:2379. */
@@ -83,44 +85,51 @@ export class Tenure implements AsyncDisposable {
    * has returned or released its handle, its grant is renewed, and calls for keys and services work.
    */
   async shutdown(options: { graceMs?: number } = {}): Promise<void> {
-    const graceMs = graceOf(options);
-    this.#holder.grace.isShutdown = true;
-    await keepAlive(this.#end(graceMs, PATIENCE_MS, currentGrants("callback")));
+    await keepAlive(this.#stopWork(graceOf(options), PATIENCE_MS).then(() => this.#awaitEnd()));
   }
 
   /**
-   * Ends the client like `shutdown`, but deregisters instances and asks all work to stop at once. Here,
-   * `graceMs` is the time for which it then waits, also for its caller; by default 5 s. A job that returns
-   * normally is a success unless the request has reached it, through a listener, its signal or `check`.
+   * Works like `shutdown`, but deregisters instances at once, and waits after the grace period for no
+   * longer than `graceMs`. A handle that has not been released by then is left to expire, with a warning:
+   * it is renewed only as long as a callback still runs.
    */
   async close(options: { graceMs?: number } = {}): Promise<void> {
-    const patienceMs = graceOf(options);
-    this.#closing ??= keepAlive(Promise.all([this.#end(0, patienceMs, []), this.#deregisterAll()]));
-    await this.#closing;
+    const graceMs = graceOf(options);
+    const ending = this.#stopWork(graceMs, Math.min(graceMs, PATIENCE_MS)).then(() => {
+      this.#handlesAbandoned.set();
+      return this.#awaitEnd();
+    });
+    await keepAlive(Promise.all([ending, this.#deregisterAll()]));
   }
 
   [Symbol.asyncDispose](): Promise<void> {
     return this.close();
   }
 
-  /** Begins the end, and waits for it until `patienceMs` after the grace period, but not for `callers`. */
-  async #end(graceMs: number, patienceMs: number, callers: Acquisition[]): Promise<void> {
+  /** Begins the end, and waits until `patienceMs` after the grace period for work other than the caller's. */
+  async #stopWork(graceMs: number, patienceMs: number): Promise<void> {
     this.#holder.grace.endWithin(graceMs);
     this.#cluster.closing.set(new ClosedError("the client was closed"));
     this.#ending ??= this.#closeWhenIdle();
 
-    await this.#holder.waitForWork("graceEnded", callers);
-    const running = await this.#holder.waitForWork("stopped", callers, patienceMs);
-    if (running) {
-      const error = new Error(`${running.subject} has not been released`);
+    await this.#holder.waitForWork("graceEnded", isOtherThanCaller);
+    await this.#holder.waitForWork("stopped", isOtherThanCaller, patienceMs);
+  }
+
+  /** Waits for the end of the sessions, unless work still needs them. */
+  async #awaitEnd(): Promise<void> {
+    const { grants } = this.#holder;
+    if (!grants.some((grant) => grant.hasCallback || !this.#handlesAbandoned.isSet)) return this.#ending;
+
+    for (const { subject } of grants.filter(isOtherThanCaller)) {
+      const error = new Error(`${subject} has not been released`);
       this.#cluster.settings.warn("closing continues in the background", error);
-    } else if (this.#holder.grants.length === 0) {
-      await this.#ending;
     }
   }
 
   async #closeWhenIdle(): Promise<void> {
-    await this.#holder.waitForWork("stopped");
+    await Promise.race([this.#holder.waitForWork("stopped"), waitAny([this.#handlesAbandoned])]);
+    await this.#holder.waitForWork("stopped", (grant) => grant.hasCallback);
     this.#holder.grace.endWithin(0);
 
     await Promise.all([this.#holder.closeSessions(), this.#deregisterAll()]);
@@ -130,6 +139,10 @@ export class Tenure implements AsyncDisposable {
   async #deregisterAll(): Promise<void> {
     await Promise.all([...this.#registrations].map((registration) => registration.end()));
   }
+}
+
+function isOtherThanCaller(grant: Acquisition): boolean {
+  return !currentGrants("callback").includes(grant);
 }
 
 function graceOf(options: { graceMs?: number }): number {

@@ -108,29 +108,6 @@ for (const event of ["loss", "handover"]) {
   });
 }
 
-test("a term that outlasts a received handover is reported", async (t) => {
-  const name = unique();
-  const run = (...args: string[]) => execute(`${process.env.TENURE_BIN}/tenure`, args);
-  const failTransfer = () =>
-    assert.rejects(run("transfer", name, "--to=other", "--deadline=2s"), /did not hand over/);
-  const isReported = async () => (await run("why", name)).stdout.includes("has told its work to stop");
-
-  const term = await connect(t).election(name).lead("");
-  const successor = connect(t).election(name).lead("", { id: "other" });
-  const detail = () => post<{ candidates?: unknown[] }>("/v1/elections/leader", { name, detail: true });
-  await until(async () => (await detail()).candidates);
-
-  await failTransfer();
-  await failTransfer();
-  assert.equal(await isReported(), false);
-
-  term.onReleaseRequested(() => undefined);
-  await until(() => failTransfer().then(isReported));
-
-  await term.release();
-  await (await successor).release();
-});
-
 test("a campaign pauses after a refusal, warns once of it, and ends at an invalid request", async (t) => {
   const stands: number[] = [];
   const endpoint = await proxy(t, (path, response) => {

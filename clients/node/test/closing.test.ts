@@ -1,17 +1,19 @@
 // Closing asks code to stop, and takes no grant away.
 
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { ClosedError, type Held, LostError } from "../src/index.js";
+import { ClosedError, LostError } from "../src/index.js";
 import { connect, ENDPOINTS, fault, program, proxy, stateOf, unique, until } from "./fixture.js";
+
+const HOURLY = { perMs: 3_600_000 };
 
 test("code that outlasts close keeps its grants and is served, and then the session ends", async (t) => {
   const paths: string[] = [];
   const db = connect(t, await proxy(t, (path) => void paths.push(path)), { ttlMs: 4000 });
   const name = unique();
-  const lock = await db.locks.acquire(name);
   let hasFinished = false;
 
   await db.election(name).run("", async (term) => {
@@ -27,8 +29,6 @@ test("code that outlasts close keeps its grants and is served, and then the sess
   });
 
   assert.ok(hasFinished);
-  assert.equal(await connect(t).locks.acquire(name, { ifAvailable: true }), null);
-  assert.ok(await lock.release());
   await until(() => paths.includes("/v1/sessions/close"));
 });
 
@@ -47,83 +47,58 @@ test("a handle that is never released does not keep a closed process alive", asy
   assert.equal(await program(code), "closed\n");
 });
 
-const JOBS: [string, string, (lock: Held, close: () => Promise<void>) => Promise<unknown>][] = [
-  ["ignores the signal", "SUCCEEDED", (lock, close) => close().then(() => lock.kv.put(lock.name, ""))],
-  [
-    "is past its last use of the signal",
-    "SUCCEEDED",
-    async (lock, close) => {
-      await sleep(1, null, { signal: lock.signal });
-      lock.signal.throwIfAborted();
-      lock.check();
-      await close();
-    },
-  ],
-  ["polls the signal", "FAILED", ({ signal }, close) => close().then(() => signal.aborted)],
-  [
-    "catches a failed check",
-    "FAILED",
-    (lock, close) =>
-      close()
-        .then(() => lock.check())
-        .catch(() => {}),
-  ],
-  ["is aborted", "FAILED", ({ signal }, close) => Promise.all([sleep(60_000, null, { signal }), close()])],
-  [
-    "listens to the signal",
-    "FAILED",
-    ({ signal }, close) => {
-      signal.addEventListener("abort", () => {});
-      return close();
-    },
-  ],
-  [
-    "polls a derived signal",
-    "FAILED",
-    ({ signal }, close) => {
-      const derived = AbortSignal.any([signal]);
-      return close().then(() => derived.aborted);
-    },
-  ],
-  [
-    "listens to a derived signal",
-    "FAILED",
-    ({ signal }, close) =>
-      Promise.allSettled([sleep(60_000, null, { signal: AbortSignal.any([signal]) }), close()]),
-  ],
-  [
-    "derives a signal late",
-    "FAILED",
-    ({ signal }, close) => close().then(() => AbortSignal.any([signal]).aborted),
-  ],
-];
+test("close leaves a handle to expire, names it, and releases the lock of a callback", async (t) => {
+  const warnings: string[] = [];
+  const paths: string[] = [];
+  const endpoint = await proxy(t, (path) => void paths.push(path));
+  const db = connect(t, endpoint, { ttlMs: 6000, onWarning: (text) => warnings.push(text) });
+  const other = connect(t);
+  const handle = await db.locks.acquire(unique());
+  const name = unique();
 
-for (const [behaviour, state, job] of JOBS) {
-  test(`a job that ${behaviour} during close is recorded as ${state}`, async (t) => {
-    const db = connect(t);
-    const name = unique();
-    const result = db.locks.once(name, { perMs: 3_600_000 }, (lock) =>
-      job(lock, () => db.close({ graceMs: 0 })),
-    );
-
-    if (state === "FAILED") await assert.rejects(result, LostError);
-    else assert.ok((await result).ran);
-    assert.equal(await stateOf(name), state);
+  const request = db.locks.request(name, async () => {
+    await db.close({ graceMs: 0 });
+    assert.ok(handle.signal.aborted && handle.remainingMs > 0);
   });
-}
+  await assert.rejects(request, LostError);
+  await until(() => handle.remainingMs === 0, 20);
 
-for (const call of ["start", "finish"]) {
-  test(`closing while the ${call} of a job is recorded does not spoil it`, async (t) => {
-    const endpoint = await proxy(t, (path): void => {
-      if (path === `/v1/jobs/${call}`) void db.close();
-    });
-    const db = connect(t, endpoint);
-    const name = unique();
+  assert.match(warnings.join(), new RegExp(`${handle.name} is left to expire`));
+  assert.ok(await other.locks.request(name, { ifAvailable: true }, Boolean));
+  assert.equal(await other.locks.acquire(handle.name, { ifAvailable: true }), null);
+  await other.locks.request(handle.name, { waitMs: 60_000 }, () => {});
+  assert.ok(!paths.includes("/v1/sessions/close"));
+});
 
-    // fetch also leaves its listener behind.
-    await db.locks.once(name, { perMs: 3_600_000 }, ({ signal }) =>
-      signal.addEventListener("abort", () => {}),
-    );
-    assert.equal(await stateOf(name), "SUCCEEDED");
+test("a handle can be released while close waits", async (t) => {
+  const warnings: string[] = [];
+  const db = connect(t, ENDPOINTS, { ttlMs: 600_000, onWarning: (text) => warnings.push(text) });
+  const handle = await db.locks.acquire(unique());
+  const closing = db.close({ graceMs: 1000 });
+
+  await once(handle.signal, "abort");
+  assert.ok(await handle.release());
+  await closing;
+  assert.deepEqual(warnings, []);
+  assert.ok(await connect(t).locks.request(handle.name, { ifAvailable: true }, Boolean));
+});
+
+test("a job that close has asked to stop fails, although it has not noticed", async (t) => {
+  const db = connect(t);
+  const name = unique();
+  const result = db.locks.once(name, HOURLY, () => db.close({ graceMs: 0 }));
+
+  await assert.rejects(result, /LostError.*the client was closed/);
+  assert.equal(await stateOf(name), "FAILED");
+});
+
+test("a job that returns within the grace period of close is not asked to stop", async (t) => {
+  const db = connect(t);
+  const name = unique();
+  await db.locks.once(name, HOURLY, async (lock) => {
+    await db.close();
+    lock.check();
   });
-}
+
+  assert.equal(await stateOf(name), "SUCCEEDED");
+});

@@ -32,6 +32,8 @@ interface Start {
   linger: number;
   freeze: boolean;
   oblivious: boolean;
+  deaf: boolean;
+  bare: boolean;
   slot: number;
   write_after: number | null;
 }
@@ -82,11 +84,17 @@ class Job {
 
   async run(): Promise<void> {
     const { db } = this;
-    const { names, mode, job, candidate, priority, permits, delay, slot } = this.command;
+    const { names, mode, job, candidate, priority, permits, delay, slot, oblivious, bare } = this.command;
     const common = { signal: this.#cancellation.signal, labels: { job } };
 
     try {
-      if (mode === "term") {
+      if (mode === "term" && oblivious) {
+        // Only a callback keeps its term after `close`.
+        await db.election(names[0]).run("", { ...common, id: candidate, priority }, async (term) => {
+          await this.#work(term);
+          this.cancel();
+        });
+      } else if (mode === "term") {
         await using term = await db.election(names[0]).lead("", { ...common, id: candidate, priority });
         await this.#work(term);
       } else if (slot) {
@@ -98,7 +106,12 @@ class Job {
           lockDelayMs: delay * 1000,
           ...(mode === "permits" ? { permits } : { mode }),
         };
-        await db.locks.request(names[0], options, (lock) => this.#work(lock));
+        if (bare) {
+          await using lock = await db.locks.acquire(names[0], options);
+          await this.#work(lock);
+        } else {
+          await db.locks.request(names[0], options, (lock) => this.#work(lock));
+        }
       }
     } catch (error) {
       const isDocumented =
@@ -125,7 +138,7 @@ class Job {
     this.#emit("enter", { token: held.token });
     if (this.command.oblivious) return this.#workObliviously(held);
 
-    held.onReleaseRequested(() => this.#emit("asked"));
+    if (!this.command.deaf) held.onReleaseRequested(() => this.#emit("asked"));
     if (this.command.freeze && !hasFrozen) {
       hasFrozen = true;
       process.kill(process.pid, "SIGSTOP");

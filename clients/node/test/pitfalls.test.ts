@@ -90,7 +90,7 @@ test("closing ends waiters, but does not free the lock of running code", async (
   const running = db.locks.request(name, async (lock) => {
     const waiting = assert.rejects(db.locks.acquire(name), ClosedError);
     await fault("queued", name, "1");
-    await db.close({ graceMs: 50 });
+    await db.close({ graceMs: 0 });
     await waiting;
     assert.ok(lock.signal.aborted);
     assert.equal(await other.locks.acquire(name, { ifAvailable: true }), null);

@@ -1,6 +1,7 @@
 // One request for a lock or term, from its first attempt until the server confirms its end.
 
-import { now } from "../clock.js";
+import { inBackground } from "../background.js";
+import { backoff, now } from "../clock.js";
 import { ATTEMPT_MS } from "../connection/cluster.js";
 import { type Message, revisionOf } from "../connection/response.js";
 import { BusyError, isOutage, isRefusal, LostError } from "../errors.js";
@@ -50,7 +51,7 @@ export class Acquisition {
   readonly subject: string;
   /** The grant may no longer be relied on. */
   readonly loss = new Latch();
-  /** The code should stop: the grant is lost, or it is still valid but the client is closing. */
+  /** The code should stop: the grant is lost, or it is still valid but `requestStop` was called. */
   readonly stopRequest = new Latch();
   /** A shutdown grants its code no more time: it has stopped, the grant is lost, or the period is over. */
   readonly graceEnded = new Latch();
@@ -63,6 +64,8 @@ export class Acquisition {
   guard = "";
   /** The application has received the grant. */
   isEntered = false;
+  /** The library runs a callback under the grant. Otherwise the application has a bare handle. */
+  hasCallback = false;
   /** A job's code has returned, and the grant is only kept to record its result. */
   hasReturned = false;
   /** A leader's work has failed, which the end of its term records. */
@@ -77,7 +80,9 @@ export class Acquisition {
   readonly #granted = new Latch();
   /** The attempts that may have left a trace at the server. */
   #attempts = 0;
-  #hasNoticedStop = false;
+  /** The closing of the client has asked the code to stop before it returned. */
+  #isInterrupted = false;
+  #isReportedAsStopping = false;
   #queued: { revision: bigint; changed: Latch } | undefined;
 
   constructor(
@@ -111,21 +116,22 @@ export class Acquisition {
     // A term never ends by itself, so it has no grace period.
     const isDue = this.grace.isOver() || (this.claim.kind === "term" && this.session.cluster.closing.isSet);
     if (this.remainingMs() && isDue && !this.stopRequest.isSet) {
-      if (this.grace.isShutdown) this.noticeStop();
-      this.stopRequest.set(new LostError(`work under ${this.subject} must stop: the client was closed`));
+      this.#isInterrupted = !this.hasReturned;
+      this.requestStop("the client was closed");
     }
     return this.stopRequest.isSet;
   }
 
-  /** Records that the code may have learned of `stopRequest`, and so may return before its work is done. */
-  noticeStop(): void {
-    if (!this.hasReturned) this.#hasNoticedStop = true;
+  /** Asks the code to stop, for good. The grant stays valid until the code has returned. */
+  requestStop(reason: string): void {
+    this.#reportStopping();
+    this.stopRequest.set(new LostError(`work under ${this.subject} must stop: ${reason}`));
   }
 
   /** Returns the reason why code that returns now does not count as complete, if there is one. */
   interruption(): unknown {
     if (!this.remainingMs()) return this.loss.reason;
-    return this.#hasNoticedStop ? this.stopRequest.reason : undefined;
+    return this.#isInterrupted ? this.stopRequest.reason : undefined;
   }
 
   lose(reason: string): void {
@@ -193,19 +199,37 @@ export class Acquisition {
     const key = JSON.stringify(request);
     const text = entry.handover?.to_candidate_id ?? entry.release_requested?.reason ?? "";
     if (request && key !== this.asked?.key) for (const listener of this.listeners) listener(text);
-    if (this.asked && !request && this.listeners.size) this.#reportStopping();
     this.asked = request && { key, text };
+
+    if (!entry.handover) return;
+    if (this.listeners.size) this.#reportStopping();
+    else this.requestStop(`a handover to ${text || "another candidate"} was requested`);
   }
 
-  /** Tells the cluster that a term outlasts a handover which its work has received. */
+  /** Tells the cluster, once and in the background, that a leader was asked to stop. */
   #reportStopping(): void {
-    const { session, claim, token } = this;
-    if (claim.kind !== "term" || this.loss.isSet) return;
+    if (this.claim.kind !== "term" || !this.token || this.#isReportedAsStopping) return;
+    this.#isReportedAsStopping = true;
+    void inBackground(() => this.#sendStopping());
+  }
 
-    const request = { name: claim.name, stopping_token: String(token) };
-    session.release("/v1/elections/update-candidate", request).catch((error: unknown) => {
-      session.cluster.settings.warn(`cannot report that the leader of ${claim.name} is stopping`, error);
-    });
+  async #sendStopping(): Promise<void> {
+    const { cluster, timeline } = this.session;
+    const request = { name: this.claim.name, stopping_token: String(this.token) };
+    const stops = [this.loss];
+
+    for (let failures = 0; !this.loss.isSet; failures++) {
+      try {
+        await cluster.call("/v1/elections/update-candidate", request, { stops, timeline });
+        return;
+      } catch (error) {
+        if (this.loss.isSet) return;
+        if (!isOutage(error)) {
+          return cluster.settings.warn(`cannot report the stop of ${this.subject}`, error);
+        }
+      }
+      await waitAny(stops, backoff(failures));
+    }
   }
 
   /** Ends the acquisition, and waits a moment for the confirmation. No code may run under it any more. */

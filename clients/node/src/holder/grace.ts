@@ -7,8 +7,6 @@ import { Latch } from "../latch.js";
 export class Grace {
   /** Running work is asked to stop, and gets no further grant. */
   readonly over = new Latch();
-  /** After `shutdown`, work that is asked to stop counts as interrupted even if it has not noticed. */
-  isShutdown = false;
   #endsAt = Infinity;
 
   /** Ends the period after `ms`, unless it ends earlier. */

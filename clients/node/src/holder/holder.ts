@@ -86,21 +86,20 @@ export class Holder {
     return enter(acquisition);
   }
 
-  /** Waits for an event of all grants but `excepted`. At the timeout, returns a grant that lacks it. */
+  /** Waits for an event of all selected grants, including those that their work takes meanwhile. */
   async waitForWork(
     event: "graceEnded" | "stopped",
-    excepted: Acquisition[] = [],
+    isSelected: (grant: Acquisition) => boolean = () => true,
     timeoutMs = Infinity,
-  ): Promise<Acquisition | undefined> {
+  ): Promise<void> {
     const giveUp = now() + timeoutMs;
 
-    // The work may take further locks meanwhile.
     for (;;) {
-      const grants = this.grants.filter((one) => !one[event].isSet && !excepted.includes(one));
-      if (grants.length === 0) return undefined;
+      const grants = this.grants.filter((one) => !one[event].isSet && isSelected(one));
+      if (grants.length === 0) return;
 
       for (const grant of grants) {
-        if (!(await waitAny([grant[event]], giveUp - now()))) return grant;
+        if (!(await waitAny([grant[event]], giveUp - now()))) return;
       }
     }
   }

@@ -159,11 +159,21 @@ export class Session {
     return this.cluster.call<T>(path, request, { timeline: this.timeline, isRelease: true });
   }
 
-  /** Keeps renewing until no code runs under the session's grants, and then ends it. */
+  /** Ends the session, or leaves it to expire if a handle has not been released. */
   async close(): Promise<void> {
-    for (const { stopped } of this.acquisitions.values()) await waitAny([stopped]);
+    const all = [...this.acquisitions.values()];
+    const handles = all.filter((one) => one.isEntered && !one.stopped.isSet);
+    const others = all.filter((one) => !handles.includes(one));
+    for (const { stopped } of others) await waitAny([stopped]);
+
+    if (handles.length > 0) {
+      for (const { subject } of handles) {
+        this.cluster.settings.warn(`${subject} is left to expire`, new Error("its handle was not released"));
+      }
+      await Promise.all(others.map((one) => one.finish()));
+    }
     this.lose("the client was closed");
-    if (this.isOverdue || this.timeline.ended.isSet) return;
+    if (handles.length > 0 || this.isOverdue || this.timeline.ended.isSet) return;
 
     await join(this.release("/v1/sessions/close", { session: this.id }), [], ATTEMPT_MS + BRIEFLY_MS).catch(
       (error: unknown) => this.cluster.settings.warn("the session is left to expire", error),

@@ -58,9 +58,7 @@ export class Campaign {
 
   /** Runs the work of one term. Returns the pause after it, or throws the error that ends the campaign. */
   async #lead(granted: Acquisition): Promise<number> {
-    // Unlike `lose`, this keeps the grace period, because no successor starts before the work has stopped.
-    const reason = `${granted.subject} is lost: the campaign was stopped`;
-    granted.stopped.onSet(onAny(this.callerStops, () => granted.loss.set(new LostError(reason))));
+    granted.stopped.onSet(onAny(this.callerStops, () => granted.requestStop("the campaign was stopped")));
     this.#lastRefusal = "";
 
     let wasToldToStop = false;

@@ -71,6 +71,7 @@ export class Election {
    * outage, a full quota or queue, a second cluster among the endpoints, a missing permission, and a refused
    * login if an earlier one has succeeded.
    * The signal and the client's end abort the term's signal at once; this call resolves once `work` has settled.
+   * A handover aborts it too, unless `work` listens with `onReleaseRequested`.
    *
    * If `work` throws before a loss or a request to stop or hand over, its term is recorded as failed, and this
    * call rejects, unless the error is one of this library's that may pass. Any later error is only logged.

@@ -1,8 +1,8 @@
 import { keepAlive } from "../clock.js";
 import type { Acquisition } from "../holder/acquisition.js";
-import { observedSignal } from "../holder/observed.js";
 import { runInScope } from "../holder/scope.js";
 import { BRIEFLY_MS } from "../holder/session.js";
+import { signalOf } from "../latch.js";
 import * as validate from "../validate.js";
 import { parseGuard } from "./guard.js";
 import { Keys } from "./keys.js";
@@ -27,13 +27,12 @@ export class Held implements AsyncDisposable {
   }
 
   /**
-   * Aborts with a `LostError` when the grant ends, or `shutdown` or `close` asks the work to stop. A
-   * blocked event loop delays it, unlike `check`.
+   * Aborts with a `LostError` when the grant ends, or the work is asked to stop: by `shutdown`, `close`,
+   * or a handover that has no listener. A blocked event loop delays it, unlike `check`.
    */
   get signal(): AbortSignal {
-    const acquisition = this.#acquisition;
-    acquisition.shouldStop();
-    return (this.#signal ??= observedSignal(acquisition.stopRequest, () => acquisition.noticeStop()));
+    this.#acquisition.shouldStop();
+    return (this.#signal ??= signalOf(this.#acquisition.stopRequest));
   }
 
   /** Keys whose writes succeed only while the grant lasts. */
@@ -43,8 +42,8 @@ export class Held implements AsyncDisposable {
   }
 
   /**
-   * The time for which the grant may be relied on without another renewal; 0 once it has ended. Closing
-   * the client does not end it, so use `check` or `signal` to learn when to stop.
+   * The time for which the grant may be relied on without another renewal; 0 once it has ended. A request
+   * to stop does not end it, so use `check` or `signal` to learn when to stop.
    */
   get remainingMs(): number {
     return this.#acquisition.remainingMs();
@@ -53,14 +52,13 @@ export class Held implements AsyncDisposable {
   /** Throws `LostError` if the grant has ended or the work is asked to stop. Sends no request. */
   check(): void {
     if (!this.#acquisition.shouldStop()) return;
-    this.#acquisition.noticeStop();
     throw this.#acquisition.loss.reason ?? this.#acquisition.stopRequest.reason;
   }
 
   /**
    * Calls `listener` for each request to give up the grant, including a pending one. It receives the
-   * reason or, in the handover of a term, the successor's id. The grant stays valid, but if a term
-   * outlasts the handover, its election is reported as vacant.
+   * reason or, in the handover of a term, the successor's id. The grant stays valid. A term with a
+   * listener is not asked to stop by a handover, but is reported if it does not end in time.
    */
   onReleaseRequested(listener: (detail: string) => unknown): void {
     validate.callback("listener", listener);
@@ -86,9 +84,12 @@ export class Held implements AsyncDisposable {
     return wasValid;
   }
 
-  /** Works like `release`, and records a term as failed. `await using` cannot do so, as it sees no error. */
+  /**
+   * Works like `release`, and records a term as failed unless it was asked to stop. `await using` cannot
+   * do so, as it sees no error.
+   */
   fail(): Promise<boolean> {
-    this.#acquisition.hasFailed = this.#acquisition.claim.kind === "term";
+    this.#acquisition.hasFailed = this.#acquisition.claim.kind === "term" && !this.#acquisition.shouldStop();
     return this.release();
   }
 
@@ -106,6 +107,7 @@ export async function runUnder<T>(
   acquisition: Acquisition,
   work: (held: Held) => T | PromiseLike<T>,
 ): Promise<T> {
+  acquisition.hasCallback = true;
   const held = new Held(acquisition);
   let value: T;
   try {
