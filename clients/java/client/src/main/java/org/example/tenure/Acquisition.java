@@ -14,9 +14,12 @@ final class Acquisition {
   private static final String RELEASED = "it was released";
   private static final String FAILED = "its work has failed";
 
-  /** The state of a closing client's request to stop. Unlike a loss, it leaves the grant intact. */
+  /** The state of the request to stop. Unlike a loss, it leaves the grant intact. */
   private enum Stop {
     NONE,
+    /** A handover has asked a leader to stop, which is a normal end of its term. */
+    HANDOVER,
+    /** The client is closing. */
     REQUESTED,
     /** A check or a listener has told the code, which may therefore return early. */
     NOTICED,
@@ -38,6 +41,9 @@ final class Acquisition {
 
   /** It is lifelong, or has outlasted one grace period. */
   volatile boolean hasNoGrace;
+
+  /** A framework releases it when its task returns. */
+  volatile boolean isManaged;
 
   volatile boolean isFinished;
 
@@ -61,12 +67,17 @@ final class Acquisition {
   private volatile long token;
   private String loss = "";
   private @Nullable String releaseRequest;
-  private boolean wasRequestPolled;
+
+  /** The code polls for requests to hand over, which counts as listening. */
+  private boolean pollsRequests;
+
+  private boolean isReportedAsStopping;
 
   /** The type of the error with which a leader's work has failed. Its text may contain secrets. */
   private volatile String failure = "";
 
   private Stop stop = Stop.NONE;
+  private String stopReason = "";
   private volatile boolean isRunning;
   private volatile @Nullable Thread runner;
   private volatile boolean wasAttached;
@@ -167,27 +178,56 @@ final class Acquisition {
       String reason = entry.object("revocation").text("reason");
       lose("the grant was revoked" + (reason.isEmpty() ? "" : ": " + reason));
     } else if (entry.has("handover")) {
-      announce(entry.object("handover").text("to_candidate_id"));
+      onHandover(entry.object("handover").text("to_candidate_id"));
     } else if (entry.has("release_requested")) {
       announce(entry.object("release_requested").text("reason"));
-    } else if (releaseRequest != null) {
-      if (claim.isTerm() && (wasRequestPolled || !requestListeners.isEmpty())) {
-        Threads.start(this::reportStopping);
-      }
+    } else {
       releaseRequest = null;
-      wasRequestPolled = false;
     }
   }
 
-  /** Tells the cluster that a term outlasts a handover which its work has received. */
-  private void reportStopping() {
+  private void onHandover(String successor) {
+    announce(successor);
+    if (pollsRequests || !requestListeners.isEmpty()) {
+      reportStopping();
+    } else {
+      String name = successor.isEmpty() ? "another candidate" : successor;
+      askToStop(Stop.HANDOVER, "a handover to " + name + " was requested");
+    }
+  }
+
+  /**
+   * Asks the code to stop through the signals of a loss. The caller holds the session's monitor.
+   */
+  private void askToStop(Stop request, String reason) {
+    if (loss.isEmpty() && stop == Stop.NONE) {
+      stop = request;
+      stopReason = reason;
+      reportStopping();
+      signal(reason);
+    }
+  }
+
+  /** Tells the cluster, once and in the background, that a leader was asked to stop. */
+  void reportStopping() {
+    synchronized (session) {
+      if (claim.isTerm() && !isReportedAsStopping) {
+        isReportedAsStopping = true;
+        Threads.start(this::sendStopping);
+      }
+    }
+  }
+
+  private void sendStopping() {
     Json request = Json.of("name", claim.name()).with("stopping_token", token);
+    Limit term = Limit.until(() -> remaining() == 0);
     try {
-      Limit limit = Limit.after(session.cluster.timeout);
-      session.cluster.send(session.call("/v1/elections/update-candidate", request), limit);
+      session.cluster.send(session.call("/v1/elections/update-candidate", request), term);
     } catch (TenureException e) {
-      Log.warning(
-          "cannot report the stopping leader of " + claim.subject() + ": " + e.getMessage());
+      if (!term.isReached()) {
+        Log.warning(
+            "cannot report the stopping leader of " + claim.subject() + ": " + e.getMessage());
+      }
     }
   }
 
@@ -209,9 +249,8 @@ final class Acquisition {
     synchronized (session) {
       if (!isRunning) {
         lose(Cluster.CLOSED);
-      } else if (loss.isEmpty() && stop == Stop.NONE) {
-        stop = lossListeners.isEmpty() ? Stop.REQUESTED : Stop.NOTICED;
-        signal(Cluster.CLOSED);
+      } else {
+        askToStop(lossListeners.isEmpty() ? Stop.REQUESTED : Stop.NOTICED, Cluster.CLOSED);
       }
     }
   }
@@ -230,6 +269,7 @@ final class Acquisition {
     synchronized (session) {
       if (!mustStop()) {
         recordFailure(error);
+        reportStopping();
         signal(FAILED);
       }
     }
@@ -246,6 +286,28 @@ final class Acquisition {
         throw lost();
       }
       stop = Stop.TOO_LATE;
+    }
+  }
+
+  /** Throws if a handover has stopped an enclosing term, whose interrupt also hits this work. */
+  void checkEnclosingTerms() {
+    for (Acquisition outer : enclosing) {
+      if (outer.isStoppedByHandover()) {
+        throw outer.lost();
+      }
+    }
+  }
+
+  /** Returns whether a handover is pending, or has asked the code to stop. */
+  boolean isHandingOver() {
+    synchronized (session) {
+      return releaseRequest != null || isStoppedByHandover();
+    }
+  }
+
+  private boolean isStoppedByHandover() {
+    synchronized (session) {
+      return stop == Stop.HANDOVER;
     }
   }
 
@@ -296,6 +358,11 @@ final class Acquisition {
     return isRunning;
   }
 
+  /** Returns whether only the application knows when the work under the grant ends. */
+  boolean isBare() {
+    return !wasAttached && !isManaged;
+  }
+
   boolean hasToken(long wanted) {
     return token == wanted;
   }
@@ -318,10 +385,11 @@ final class Acquisition {
 
   LostException lost() {
     synchronized (session) {
-      boolean isOnlyStopped = wasStopped() && (loss.isEmpty() || loss.equals(RELEASED));
+      boolean isOnlyStopped =
+          (wasStopped() || isStoppedByHandover()) && (loss.isEmpty() || loss.equals(RELEASED));
       return new LostException(
           isOnlyStopped
-              ? "the work under " + claim.subject() + " was asked to stop: " + Cluster.CLOSED
+              ? "the work under " + claim.subject() + " was asked to stop: " + stopReason
               : claim.subject() + " is lost: " + (hasFailed() ? FAILED : loss));
     }
   }
@@ -331,7 +399,7 @@ final class Acquisition {
       if (mayContinue()) {
         lossListeners.add(listener);
       } else if (isRunning) {
-        String request = hasFailed() ? FAILED : Cluster.CLOSED;
+        String request = hasFailed() ? FAILED : stopReason;
         tell(listener, loss.isEmpty() ? request : loss);
       }
     }
@@ -348,8 +416,8 @@ final class Acquisition {
 
   boolean isReleaseRequested() {
     synchronized (session) {
-      wasRequestPolled = releaseRequest != null;
-      return wasRequestPolled;
+      pollsRequests = true;
+      return releaseRequest != null;
     }
   }
 
@@ -458,7 +526,7 @@ final class Acquisition {
 
   private boolean mustStop() {
     synchronized (session) {
-      return remaining() == 0 || hasFailed() || stop == Stop.REQUESTED || stop == Stop.NOTICED;
+      return remaining() == 0 || hasFailed() || (stop != Stop.NONE && stop != Stop.TOO_LATE);
     }
   }
 

@@ -101,7 +101,7 @@ final class Campaign {
     } catch (Exception | Error e) {
       // A guard can fail before the news of the loss has arrived.
       boolean isLoss = term.wasLost || e instanceof LostException || e instanceof StaleException;
-      if (e instanceof InterruptedException || !(isLoss || term.isReleaseRequested())) {
+      if (e instanceof InterruptedException || !(isLoss || term.acquisition.isHandingOver())) {
         throw e;
       }
 

@@ -106,9 +106,10 @@ public final class Election {
 
   /**
    * Runs a task in term after term, on this thread, through outages and {@linkplain
-   * Tenure#electionFailures refusals}. The loss of a term interrupts the task. Ends when the client
-   * is closed, the application interrupts the thread, or the task throws although nothing has asked
-   * it to stop. Its term is then recorded as failed.
+   * Tenure#electionFailures refusals}. The loss of a term interrupts the task, and so does a
+   * handover unless the task {@linkplain Held#onReleaseRequested listens} for it. Ends when the
+   * client is closed, the application interrupts the thread, or the task throws although nothing
+   * has asked it to stop. Its term is then recorded as failed.
    */
   public <E extends Exception> void run(String value, Task<E> task) throws E, InterruptedException {
     Objects.requireNonNull(task, "task");

@@ -64,16 +64,17 @@ public final class Held implements AutoCloseable {
   }
 
   /**
-   * Returns how long the grant may be relied on without another renewal, also after the client was
-   * closed.
+   * Returns how long the grant may be relied on without another renewal, also after a request to
+   * stop.
    */
   public Duration remaining() {
     return Clock.duration(acquisition.remaining());
   }
 
   /**
-   * Returns false if the work should stop, because the grant has ended or the client was closed.
-   * Sends no request. Once false, it stays false.
+   * Returns false if the work should stop, because the grant has ended, the client was closed, or a
+   * handover has no {@linkplain #onReleaseRequested listener}. Sends no request. Once false, it
+   * stays false.
    */
   public boolean isValid() {
     return acquisition.mayContinue();
@@ -87,8 +88,8 @@ public final class Held implements AutoCloseable {
   }
 
   /**
-   * Calls the listener with the reason, on its own thread, if the grant is lost or the client is
-   * closed before the release.
+   * Calls the listener with the reason, on its own thread, if the grant is lost or the work is
+   * asked to stop before the release.
    */
   public void onLost(Consumer<String> listener) {
     acquisition.onLost(Objects.requireNonNull(listener, "listener"));
@@ -96,16 +97,27 @@ public final class Held implements AutoCloseable {
 
   /**
    * Calls the listener, on its own thread, with the reason of a request to release a lock, or with
-   * the successor to which a term should be handed over. A pending request counts. If the term
-   * outlasts the handover, its election is reported as vacant.
+   * the successor to which a term should be handed over. A pending request counts. A term with a
+   * listener is not asked to stop by a handover, but is reported if it does not end in time.
    */
   public void onReleaseRequested(Consumer<String> listener) {
     acquisition.onReleaseRequested(Objects.requireNonNull(listener, "listener"));
   }
 
-  /** Returns whether a request to release or hand over is pending. */
+  /**
+   * Returns whether a request to release or hand over is pending. From its first call, the work
+   * counts as having a {@linkplain #onReleaseRequested listener}.
+   */
   public boolean isReleaseRequested() {
     return acquisition.isReleaseRequested();
+  }
+
+  /**
+   * Declares that a framework releases this grant when its task returns, so that {@link
+   * Tenure#close()} does not leave it to expire.
+   */
+  public void markManaged() {
+    acquisition.isManaged = true;
   }
 
   /**

@@ -103,7 +103,9 @@ final class Holder {
         // An interrupt is a request to stop, also if the code has wrapped it.
         boolean isInterrupt =
             e instanceof InterruptedException || e.getCause() instanceof InterruptedException;
-        if (!isInterrupt && !Thread.currentThread().isInterrupted() && !held.isReleaseRequested()) {
+        if (!isInterrupt
+            && !Thread.currentThread().isInterrupted()
+            && !held.acquisition.isHandingOver()) {
           held.acquisition.recordFailure(e);
         }
         throw e;

@@ -143,6 +143,7 @@ public final class Job {
       body.run(held, new Run(Instant.ofEpochSecond(run.number("slot")), run.number("attempt")));
 
       // Code that obeys an interrupt may restore the flag, so any request to stop counts as heard.
+      held.acquisition.checkEnclosingTerms();
       held.acquisition.mayContinue();
       held.acquisition.complete();
       return true;

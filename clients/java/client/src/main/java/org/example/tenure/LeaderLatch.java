@@ -157,6 +157,7 @@ public final class LeaderLatch implements AutoCloseable {
         campaign.stop();
       }
       isStarted = false;
+      Optional.ofNullable(term).ifPresent(held -> held.acquisition.reportStopping());
       term = null;
       ending = ended;
     }

@@ -195,14 +195,22 @@ final class Session {
   }
 
   void close() {
+    Limit limit = Limit.after(Math.min(cluster.timeout, Cluster.ATTEMPT_SECONDS + 1));
+    List<Acquisition> running = acquisitions().stream().filter(Acquisition::isRunning).toList();
     lose(Cluster.CLOSED);
-    if (hasRunningCode()) {
-      Log.warning(this + " is left to expire: code still runs under its grants");
+
+    if (!running.isEmpty()) {
+      for (Acquisition one : running) {
+        Log.warning(one.claim.subject() + " is left to expire: it was not released");
+      }
+
+      // Without a Close, each of the other acquisitions needs its own end.
+      for (Acquisition one : acquisitions()) {
+        limit.or(one::isRunning).await(one.ended::await);
+      }
     } else if (!isOverdue() && !timeline.hasEnded()) {
       try {
-        cluster.send(
-            call("/v1/sessions/close", Json.of("session", id)),
-            Limit.after(Math.min(cluster.timeout, Cluster.ATTEMPT_SECONDS + 1)));
+        cluster.send(call("/v1/sessions/close", Json.of("session", id)), limit);
       } catch (TenureException e) {
         Log.warning(this + " is left to expire: " + e.getMessage());
       }

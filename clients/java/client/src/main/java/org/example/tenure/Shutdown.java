@@ -20,6 +20,9 @@ final class Shutdown {
   /** The end of the grace period, which only moves to an earlier time. */
   private volatile double stopAt = Clock.NEVER;
 
+  /** A close has stopped waiting, so bare handles no longer keep the client open. */
+  private volatile boolean abandonsHandles;
+
   Shutdown(Holder holder, Registry registry) {
     this.holder = holder;
     this.registry = registry;
@@ -57,6 +60,20 @@ final class Shutdown {
 
   /** Begins or hastens the shutdown, and waits for it within its limit. */
   void run(double graceSeconds) {
+    stopAll(graceSeconds);
+    awaitEnd();
+  }
+
+  /** Shuts down without a grace period, and leaves bare handles to expire. */
+  void close() {
+    stopAll(0);
+
+    // A framework closes its client after its own shutdown, while other components may still work.
+    abandonsHandles = holder.allowance == null;
+    awaitEnd();
+  }
+
+  private void stopAll(double graceSeconds) {
     begin(graceSeconds);
 
     // The caller's own code cannot return before this call does, and its interrupt may be ours.
@@ -66,8 +83,14 @@ final class Shutdown {
       shortenGrace(0);
     }
     stopAfterGrace(own);
+  }
 
-    if (holder.acquisitions(Acquisition::isRunning).isEmpty()) {
+  private boolean keepsClientOpen(Acquisition one) {
+    return one.isRunning() && !(abandonsHandles && one.isBare());
+  }
+
+  private void awaitEnd() {
+    if (holder.acquisitions(this::keepsClientOpen).isEmpty()) {
       closed.join();
     } else if (isGraceOver()) {
       Log.warning("the client stays open until the code under its grants has returned");
@@ -98,7 +121,7 @@ final class Shutdown {
     try {
       stopAfterGrace(List.of());
       for (Acquisition work : holder.acquisitions(Acquisition::isRunning)) {
-        Limit.until(() -> !work.isRunning() || work.session.isLost()).await(work.ended::await);
+        Limit.until(() -> !keepsClientOpen(work) || work.session.isLost()).await(work.ended::await);
       }
 
       registry.close();

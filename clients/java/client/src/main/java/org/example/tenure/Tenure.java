@@ -110,12 +110,15 @@ public final class Tenure implements AutoCloseable {
   }
 
   /**
-   * Deregisters all instances, and then does the same as {@link #close(Duration)} with no grace.
+   * Deregisters all instances, and then does the same as {@link #close(Duration)} with no grace. A
+   * handle that has not been released when this returns is left to expire, with a warning: it is
+   * renewed only as long as a task of {@code run} or {@code call} still runs. After {@link
+   * #stopWork}, handles stay renewed.
    */
   @Override
   public void close() {
     registry.close();
-    close(Duration.ZERO);
+    shutdown.close();
   }
 
   /**

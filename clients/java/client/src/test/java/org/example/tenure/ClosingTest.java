@@ -56,9 +56,9 @@ final class ClosingTest extends ClientTestBase {
   }
 
   @Test
-  void grantIsRenewedAndServedUntilItsRelease() throws Exception {
+  void shutdownRenewsAndServesAHandleUntilItsRelease() throws Exception {
     Held held = client.lock(name).acquire();
-    client.close();
+    client.close(Duration.ZERO);
 
     PitfallsTest.awaitRenewal(held);
     held.kv().put(name, "done");
@@ -69,6 +69,49 @@ final class ClosingTest extends ClientTestBase {
     held.close();
     eventually(client.cluster::isClosed);
     assertEquals(0, count("holder_count"));
+  }
+
+  @Test
+  void closeLeavesAHandleToExpireAndNamesIt() throws Exception {
+    List<String> warnings = fixtures.warningsAbout(name + " is left to expire");
+    Held held = client.lock(name).acquire();
+    Task<RuntimeException> task =
+        other -> {
+          client.close();
+          assertFalse(held.isValid());
+          PitfallsTest.awaitRenewal(other);
+        };
+
+    assertThrows(LostException.class, () -> client.lock(name + "/task").run(task));
+    eventually(client.cluster::isClosed);
+    assertEquals(1, warnings.size());
+    db.lock(name + "/task").tryAcquire().orElseThrow().close();
+    assertEquals(1, count("holder_count"));
+    db.lock(name).acquire(Fixtures.PATIENCE).close();
+  }
+
+  @Test
+  void handleCanBeReleasedWhileCloseWaits() throws Exception {
+    Held held = client.lock(name).acquire();
+    held.onLost(reason -> held.release());
+
+    client.close();
+    assertEquals(0, count("holder_count"));
+  }
+
+  @ParameterizedTest
+  @ValueSource(booleans = {false, true})
+  void closeKeepsTheHandlesOfAFramework(boolean isManaged) throws Exception {
+    Held held = client.lock(name).acquire();
+    if (isManaged) {
+      held.markManaged();
+    } else {
+      client.stopWork(Duration.ZERO, () -> false);
+    }
+
+    client.close();
+    PitfallsTest.awaitRenewal(held);
+    held.release();
   }
 
   @Test

@@ -85,41 +85,6 @@ final class FailedTermTest extends ClientTestBase {
 
   @ParameterizedTest
   @ValueSource(booleans = {false, true})
-  void termThatOutlastsAReceivedHandoverIsReported(boolean polls) throws Exception {
-    try (Held term = db.election(name).lead("")) {
-      db.election(name).id("next").latch("").start();
-      Fixtures.eventually(() -> isWaiting("next"));
-
-      failTransfer();
-      failTransfer();
-      assertFalse(isReportedAsStopping());
-
-      if (polls) {
-        Threads.start(() -> Fixtures.eventually(term::isReleaseRequested));
-      } else {
-        term.onReleaseRequested(successor -> {});
-      }
-      Limit limit = Limit.after((double) Fixtures.PATIENCE.toSeconds());
-      while (!isReportedAsStopping()) {
-        assertFalse(limit.isReached(), "the leader was not reported");
-        failTransfer();
-      }
-    }
-  }
-
-  private void failTransfer() throws Exception {
-    String command =
-        "$0/tenure transfer $1 --to next --deadline 2s 2>&1 | grep 'did not hand over'";
-    Fixtures.run("sh", "-c", command, Fixtures.variable("TENURE_BIN"), name);
-  }
-
-  private boolean isReportedAsStopping() {
-    Json election = Fixtures.post(db, "/v1/elections/leader", Json.of("name", name));
-    return election.object("term").has("stopping");
-  }
-
-  @ParameterizedTest
-  @ValueSource(booleans = {false, true})
   void runLogsAnyErrorAfterALossAndStandsAgain(boolean isException) throws Exception {
     List<String> warnings = fixtures.warningsAbout("a secret");
     Tenure client = fixtures.client();

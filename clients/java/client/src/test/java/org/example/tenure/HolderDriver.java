@@ -151,15 +151,13 @@ public final class HolderDriver {
       try {
         if (command.text("mode").equals("term")) {
           Election election = client.election(name).id(command.text("candidate")).label("job", id);
-          try (Held term = election.priority((int) command.number("priority")).lead("")) {
-            work(term);
-          }
+          lead(election.priority((int) command.number("priority")));
         } else if (command.number("slot") != 0) {
           lock()
               .once(Instant.ofEpochSecond(command.number("slot")))
               .retry()
               .run((held, run) -> work(held));
-        } else if (command.flag("scoped")) {
+        } else if (!command.flag("bare")) {
           lock().run(this::work);
         } else {
           try (Held held = lock().acquire()) {
@@ -171,6 +169,22 @@ public final class HolderDriver {
       }
       jobs.remove(id);
       emit("done", new Json());
+    }
+
+    private void lead(Election election) throws InterruptedException {
+      if (command.flag("oblivious")) {
+        // Only a task keeps its term after a close. The interrupt ends the loop.
+        election.run(
+            "",
+            term -> {
+              work(term);
+              throw new InterruptedException();
+            });
+      } else {
+        try (Held term = election.lead("")) {
+          work(term);
+        }
+      }
     }
 
     private Lock lock() {
@@ -190,7 +204,9 @@ public final class HolderDriver {
         return;
       }
 
-      held.onReleaseRequested(reason -> emit("asked", new Json()));
+      if (!command.flag("deaf")) {
+        held.onReleaseRequested(reason -> emit("asked", new Json()));
+      }
       if (!command.text("write_after").isEmpty()) {
         new Thread(() -> addToSet(held.kv())).start();
       }

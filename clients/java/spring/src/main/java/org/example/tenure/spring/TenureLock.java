@@ -161,6 +161,7 @@ public class TenureLock implements Lock {
 
       if (state.held == null) {
         Optional<Held> grant = remoteStep.acquire();
+        grant.ifPresent(Held::markManaged);
         grant.ifPresent(OWNED.get()::add);
         state.held = grant.orElse(null);
       } else {

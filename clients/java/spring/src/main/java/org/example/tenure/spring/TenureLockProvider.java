@@ -85,6 +85,7 @@ public final class TenureLockProvider implements ExtensibleLockProvider {
   }
 
   private Optional<SimpleLock> start(LockConfiguration task, Held held, long revision) {
+    held.markManaged();
     var run = new TaskRun(task, held, new TaskKey(tenure.kv(), held), options);
     if (!run.start(revision)) {
       return Optional.empty();

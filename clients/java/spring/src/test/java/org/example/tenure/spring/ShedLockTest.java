@@ -268,6 +268,25 @@ class ShedLockTest {
   }
 
   @Test
+  void closeKeepsTheLocksOfTasksAndRegistries() {
+    try (var closing = Application.start()) {
+      var locks = closing.getBean(TenureLockProvider.class);
+      SimpleLock task = locks.lock(task("closed", ZERO)).orElseThrow();
+      closing.getBean(Tenure.class).close();
+      assertFalse(locks.held("closed").remaining().isZero());
+      task.unlock();
+    }
+
+    try (var closing = Application.start()) {
+      TenureLock lock = closing.getBean(TenureLockRegistry.class).obtain("closed");
+      lock.lock();
+      closing.getBean(Tenure.class).close();
+      assertFalse(lock.held().remaining().isZero());
+      lock.unlock();
+    }
+  }
+
+  @Test
   void taskFinishesWithinTheShutdownGrace() throws Exception {
     var closing = Application.start("tenure.ttl=1h", "tenure.shutdown-grace=1h");
     var locks = closing.getBean(TenureLockProvider.class);
