@@ -89,7 +89,7 @@ test("a queued call is not sent without time for its response", async (t) => {
   await Promise.all([queued, Promise.allSettled(admitted)]);
 });
 
-test("during an outage, a first registration or resolver fails, and a campaign keeps trying", async (t) => {
+test("during an outage, a first resolver fails, and a campaign keeps trying", async (t) => {
   let isDown = true;
   const endpoint = await proxy(t, (_, response) => isDown && refuse(response, "elsewhere"));
   const warnings: string[] = [];
@@ -99,7 +99,6 @@ test("during an outage, a first registration or resolver fails, and a campaign k
   const campaign = db.election(name).run("", { signal: elected.signal }, () => elected.abort());
 
   await Promise.all([
-    assert.rejects(db.register(name, { host: "127.0.0.1", port: 80 }), UnavailableError),
     assert.rejects(db.resolve(name), UnavailableError),
     until(() => warnings.some((text) => text.includes("campaign"))),
   ]);

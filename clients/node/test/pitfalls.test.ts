@@ -88,7 +88,7 @@ test("closing ends waiters, but does not free the lock of running code", async (
   const name = unique();
 
   const running = db.locks.request(name, async (lock) => {
-    const waiting = assert.rejects(db.locks.acquire(name), ClosedError);
+    const waiting = assert.rejects(db.locks.acquire(name, { waitMs: 600_000 }), ClosedError);
     await fault("queued", name, "1");
     await db.close({ graceMs: 0 });
     await waiting;
