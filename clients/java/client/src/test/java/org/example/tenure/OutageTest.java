@@ -12,7 +12,7 @@ import org.junit.jupiter.api.Test;
 class OutageTest extends ClientTestBase {
   @Test
   void registrationOutlastsAnOutageAtItsStart() throws Exception {
-    try (var server = new TestingServer();
+    try (var server = fixtures.server();
         Tenure client = Tenure.builder(server.endpoints()).timeout(Duration.ofSeconds(1)).build()) {
       server.stop();
       Registration registration = client.service(name).port(80).register();

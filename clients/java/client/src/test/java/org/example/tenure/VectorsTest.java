@@ -140,12 +140,16 @@ final class VectorsTest extends ClientTestBase {
     }
   }
 
+  /** Omits the login before a final error, because a page is an outage after any contact. */
+  private Tenure clientFor(Json vector, String endpoints) {
+    Tenure.Builder builder = Tenure.builder(endpoints);
+    return fixtures.client(vector.text("retry").equals("never") ? builder : builder.user("u", "p"));
+  }
+
   private void replay(Json vector, FakeMember.Reply reply) throws IOException {
     try (var first = new FakeMember();
         var second = new FakeMember();
-        Tenure client =
-            fixtures.client(
-                Tenure.builder(first.endpoint() + "," + second.endpoint()).user("u", "p"))) {
+        Tenure client = clientFor(vector, first.endpoint() + "," + second.endpoint())) {
       boolean isFirst =
           client.cluster.members.current(Limit.after(60)).endpoint.port() == first.port();
       FakeMember used = isFirst ? first : second;
