@@ -268,18 +268,21 @@ class ShedLockTest {
   }
 
   @Test
-  void closeKeepsTheLocksOfTasksAndRegistries() {
+  void closeKeepsTheLocksOfTasksAndRegistries() throws Exception {
     try (var closing = Application.start()) {
       var locks = closing.getBean(TenureLockProvider.class);
-      SimpleLock task = locks.lock(task("closed", ZERO)).orElseThrow();
+      // The close interrupts the task's thread, which other tests must not share.
+      var start = new FutureTask<>(() -> locks.lock(task("closed", ZERO)).orElseThrow());
+      new Thread(start).start();
+      SimpleLock task = start.get();
       closing.getBean(Tenure.class).close();
       assertFalse(locks.held("closed").remaining().isZero());
       task.unlock();
     }
 
-    try (var closing = Application.start()) {
+    try (var closing = Application.start("tenure.lock-registry-prefix=app/")) {
       TenureLock lock = closing.getBean(TenureLockRegistry.class).obtain("closed");
-      lock.lock();
+      assertTrue(lock.tryLock());
       closing.getBean(Tenure.class).close();
       assertFalse(lock.held().remaining().isZero());
       lock.unlock();
