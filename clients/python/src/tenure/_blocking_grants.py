@@ -78,7 +78,7 @@ class Held:
 
     def on_lost(self, callback: Callable[[str], object]) -> None:
         """Call `callback` with the reason once `lost` is set, in another thread."""
-        self._acquisition.stop_request.on_set(threaded(callback))
+        self._acquisition.notice.on_set(threaded(callback))
 
     def _listen(self, callback: Callable[[str], object]) -> None:
         listener = threaded(callback)

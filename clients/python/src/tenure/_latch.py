@@ -54,6 +54,19 @@ class Latch:
         return self.reason
 
 
+class Notice(Latch):
+    """A latch that records whether its reason has been read, or passed to a callback."""
+
+    was_seen = False
+
+    @property
+    def reason(self) -> str:
+        """The reason, or an empty string while the latch is not set."""
+        if reason := super().reason:
+            self.was_seen = True
+        return reason
+
+
 class Interrupted(Exception):
     """A latch was set, or the time limit passed, before the work had finished."""
 

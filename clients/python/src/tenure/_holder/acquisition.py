@@ -15,7 +15,7 @@ from .._callbacks import log, on_loop
 from .._connection.backoff import Backoff
 from .._connection.options import ATTEMPT_TIMEOUT
 from .._connection.responses import Message, revision_of
-from .._latch import Interrupted, Latch, schedule, unless, wait_any
+from .._latch import Interrupted, Latch, Notice, schedule, unless, wait_any
 from ..errors import (
     Busy,
     Closed,
@@ -81,6 +81,9 @@ class Acquisition(abc.ABC):
         #: Tells the application to stop. Unless it follows a loss, the grant stays valid.
         self.stop_request = Latch()
         self.loss.on_set(self.stop_request.set)
+        #: The same event, as the application sees it.
+        self.notice = Notice()
+        self.stop_request.on_set(self.notice.set)
         #: The application's code has stopped, so the end may be acknowledged.
         self.stopped = Latch()
         #: Nothing is left to do.
@@ -152,13 +155,13 @@ class Acquisition(abc.ABC):
 
     def should_stop(self) -> bool:
         """Return whether the grant has ended, or the application was asked to stop."""
-        return not self.remaining or bool(self.stop_request.reason)
+        return not self.remaining or bool(self.notice.reason)
 
     def check_stop_request(self) -> None:
         """Raise `Lost` if the application should stop."""
         self.check()
-        if self.stop_request.reason:
-            raise Lost(self.stop_request.reason)
+        if self.notice.reason:
+            raise Lost(self.notice.reason)
 
     def on_error(self, error: BaseException) -> None:  # noqa: B027
         """Note the exception that has ended the grant's block. Safe to call from any thread."""

@@ -28,7 +28,7 @@ class _Loss:
 
     async def __call__(self) -> str:
         """Wait for the loss, and return its reason."""
-        return await self._acquisition.stop_request.wait()
+        return await self._acquisition.notice.wait()
 
 
 class Held:
@@ -45,7 +45,7 @@ class Held:
         #: Keys and values, whose writes fail with `Stale` once the grant has ended.
         self.kv = Kv(acquisition.scopes, [guard["compare"] for guard in guards], acquisition.session.timeline)
         self.session: Session = acquisition.session
-        self.loss = acquisition.stop_request
+        self.loss = acquisition.notice
 
     @property
     def remaining(self) -> float:
@@ -128,13 +128,13 @@ class Block:
             entered.remove(self)
 
     def leave(self, error: BaseException | None) -> None:
-        """End the block. Unless it has failed, raise `Lost` after a loss, or if closing asked it to stop."""
+        """End the block. Unless it has failed, raise `Lost` after a loss, or if it has seen the closing."""
         if error is not None:
             self.acquisition.on_error(error)
         elif not self.acquisition.is_released:
             self.acquisition.check()
             # The block may have returned early.
-            if self.acquisition.stop_request.reason == CLOSED:
+            if self.acquisition.notice.was_seen and self.acquisition.stop_request.reason == CLOSED:
                 raise Lost(CLOSED)
 
 
@@ -153,6 +153,7 @@ class _TaskBlock(Block):
     def _cancel(self) -> None:
         released_itself = self.acquisition.is_released and not self.acquisition.is_running
         if self.key in _active and not released_itself:
+            self.acquisition.notice.was_seen = True
             self._was_cancelled = self._task.cancel()
 
     def leave(self, error: BaseException | None) -> None:
