@@ -14,7 +14,7 @@ import (
 
 func startWithQuorum(t *testing.T) *server {
 	server := start(t)
-	server.post("/v1/elections/policy", `{"name":"e","set":{"quorum":2}}`)
+	server.post("/v1/elections/policy", `{"name":"e","set":{"replicas":{"ids":["steady","growing"]}}}`)
 	return server
 }
 
@@ -74,7 +74,7 @@ func TestFinalRankIsRepeatedUntilConfirmedAndWithdrawnByAChange(t *testing.T) {
 		finalReadings.Add(1)
 		return source.read(ctx)
 	}
-	go db.Election("e").Run(t.Context(), tenure.Candidate{LiveRank: source.read, FinalRank: final}, nothing)
+	go db.Election("e").Run(t.Context(), tenure.Candidate{ID: "growing", LiveRank: source.read, FinalRank: final}, nothing)
 
 	equal(t, next(t, updates), "7, final: true")
 	equal(t, next(t, updates), "7, final: true")
@@ -92,12 +92,12 @@ func TestFailedFinalReadingIsIneligibleAndTakenAgain(t *testing.T) {
 	source := newRankSource(fails)
 	final := func(ctx context.Context, _ int64) (int64, error) { return source.read(ctx) }
 	elected := background(func() error {
-		return election.Lead(t.Context(), tenure.Candidate{LiveRank: returns(7), FinalRank: final}, nothing)
+		return election.Lead(t.Context(), tenure.Candidate{ID: "growing", LiveRank: returns(7), FinalRank: final}, nothing)
 	})
 	(&replica{election: election}).awaitRank(t, 7, false)
 
 	source.set(returns(7))
-	go election.Run(t.Context(), tenure.Candidate{LiveRank: returns(1)}, nothing)
+	go election.Run(t.Context(), tenure.Candidate{ID: "steady", LiveRank: returns(1)}, nothing)
 	must(t, next(t, elected))
 }
 

@@ -67,6 +67,9 @@ use targets::Targets;
 const SERVICE_TTL_S: u32 = 5;
 /// TTL of a leader's address, of Patroni's names and of negative responses, in seconds.
 const LEADER_TTL_S: u32 = 1;
+/// Default of `--dns-max-stale` for elections. Unlike instances and Patroni's primaries, their leaders do
+/// not outlast an outage.
+const LEADER_MAX_STALE: Duration = Duration::from_secs(5);
 /// Time for which a starting member waits for a leader before it answers from its stored state.
 const STARTUP_WAIT_S: u64 = 3;
 const AGE: (&str, &str) = (
@@ -132,7 +135,7 @@ impl Dns {
         // The age, and an address that is part of its name, cannot be outdated.
         let is_age = subject == Subject::Domain && request.kind() == RecordType::TXT;
         let may_be_outdated = !is_age && !matches!(subject, Subject::Address(_));
-        if !self.can_answer() || (may_be_outdated && self.is_too_stale()) {
+        if !self.can_answer() || (may_be_outdated && self.is_too_stale(&subject)) {
             return request.encode(&Response::empty(ResponseCode::ServFail));
         }
 
@@ -165,8 +168,10 @@ impl Dns {
 
     /// Returns whether this member's state may be older than `--dns-max-stale` allows. The age of
     /// the state that a member has stored before its start is unknown.
-    fn is_too_stale(&self) -> bool {
-        self.settings.max_stale.is_some_and(|limit| !self.readiness.is_serving() || self.age() >= limit)
+    fn is_too_stale(&self, subject: &Subject) -> bool {
+        let default = matches!(subject, Subject::Leader(_)).then_some(LEADER_MAX_STALE);
+        let limit = self.settings.max_stale.or(default).filter(|limit| !limit.is_zero());
+        limit.is_some_and(|limit| !self.readiness.is_serving() || self.age() >= limit)
     }
 
     /// Returns the records of a name in this server's domain.

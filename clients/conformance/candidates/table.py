@@ -9,6 +9,7 @@ from typing import Callable
 
 from holders.api import Message
 from holders.deployment import USER, Deployment
+from holders.drivers import Client
 from holders.episode import LONG_TTL, Episode, Setup
 from holders.history import now, require
 from holders.scheduled import Outage
@@ -35,7 +36,9 @@ class Cell(Episode):
         self.applications: list[Application] = []
 
     async def stand(self, ttl: int = TTL, **options: int) -> Application:
-        client = await self.client(self.kind, ttl)
+        return self.stand_with(await self.client(self.kind, ttl), **options)
+
+    def stand_with(self, client: Client, **options: int) -> Application:
         self.applications.append(Application(client, Candidacy(self.name, **options), self.setup.home))
         return self.applications[-1]
 
@@ -141,8 +144,9 @@ async def failing_work(seconds: int, codes: set[str], cell: Cell) -> None:
 
 async def quorum(cell: Cell) -> None:
     """A lone candidate waits, and in each vacancy the greatest final rank beats the priority."""
-    await cell.call("policy", set={"quorum": 2})
-    behind = await cell.stand(LONG_TTL, priority=10, final_rank=5)
+    clients = [await cell.client(cell.kind, LONG_TTL) for _ in range(2)]
+    await cell.call("policy", set={"replicas": {"ids": [client.name for client in clients]}})
+    behind = cell.stand_with(clients[0], priority=10, final_rank=5)
     async for _ in attempts("stuck", "the lone candidate never reported its final rank"):
         election = await cell.call("leader", detail=True)
         require(election.get("vacant"), "wrong-result", "a lone candidate was elected")
@@ -150,7 +154,7 @@ async def quorum(cell: Cell) -> None:
             break
     require(election.get("pause") == "QUORUM", "wrong-result", f"expected the pause QUORUM, got {election}")
 
-    ahead = await cell.stand(LONG_TTL, final_rank=9)
+    ahead = cell.stand_with(clients[1], final_rank=9)
     await cell.led_by(ahead)
     await cell.call("depose", token=(await cell.call("leader"))["term"]["token"])
     await cell.led_by(ahead)

@@ -258,7 +258,7 @@ test("a function that is too slow for the settling period warns once", async (t)
 
 test("the greatest final rank wins each vacancy", async (t) => {
   const election = connect(t).election(unique());
-  await post("/v1/elections/policy", { name: election.name, set: { quorum: 2 } });
+  await post("/v1/elections/policy", { name: election.name, set: { replicas: { ids: ["steady", "growing"] } } });
   const leaders: string[] = [];
   let position = 0n;
   const finalRank = (endedEpoch: bigint): bigint => (position = 10n * endedEpoch);
@@ -271,12 +271,12 @@ test("the greatest final rank wins each vacancy", async (t) => {
 
 test("a final rank is sent until it is confirmed, and read again after a change or a failure", async (t) => {
   const replica = new Replica();
-  await post("/v1/elections/policy", { name: replica.name, set: { quorum: 2 } });
+  await post("/v1/elections/policy", { name: replica.name, set: { replicas: { ids: ["a", "b"] } } });
   const hasReported = async (): Promise<boolean> => Boolean((await candidates(replica.name))[0]?.report);
   const finalRank = t.mock.fn((): number => 100);
 
   replica.refused = "/update-candidate";
-  await replica.stand(t, { ttlMs: 600_000 }, { finalRank });
+  await replica.stand(t, { ttlMs: 600_000 }, { id: "a", finalRank });
   await until(() => replica.count("/update-candidate") >= 1);
   replica.refused = undefined;
   await until(hasReported);
@@ -294,7 +294,7 @@ test("a final rank is sent until it is confirmed, and read again after a change 
 
 test("a final reading may outlast a third of the TTL, and no other reading runs beside it", async (t) => {
   const replica = new Replica();
-  await post("/v1/elections/policy", { name: replica.name, set: { quorum: 1 } });
+  await post("/v1/elections/policy", { name: replica.name, set: { replicas: { ids: ["a"] } } });
   let otherReadings: number | undefined;
   const finalRank = async (): Promise<number> => {
     const before = replica.calls;
@@ -303,7 +303,7 @@ test("a final reading may outlast a third of the TTL, and no other reading runs 
     return 100;
   };
 
-  await replica.stand(t, {}, { finalRank });
+  await replica.stand(t, {}, { id: "a", finalRank });
   await until(() => replica.isLeading);
   assert.equal(otherReadings, 0);
 });

@@ -34,8 +34,8 @@ class Replica:
         self.may_detach.wait()
         return self.rank
 
-    def stand(self, db: Client, name: str) -> Future[Term]:
-        return background(db.election(name).lead(rank=self.position, final_rank=self.detach).stand)
+    def stand(self, db: Client, name: str, id: str = "a") -> Future[Term]:
+        return background(db.election(name).lead(id=id, rank=self.position, final_rank=self.detach).stand)
 
     def wait_for_readings(self, count: int) -> None:
         expected = self.readings + count
@@ -48,7 +48,7 @@ def quick_readings(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def set_quorum(name: str, quorum: int) -> None:
-    post("/v1/elections/policy", name=name, set={"quorum": quorum})
+    post("/v1/elections/policy", name=name, set={"quorum": quorum, "replicas": {"ids": ["a", "b", "c"]}})
 
 
 def reported_ranks(name: str) -> list[int]:
@@ -63,9 +63,9 @@ def test_greatest_final_rank_wins_each_vacancy(db: Client, name: str) -> None:
     eventually(lambda: reported_ranks(name) == [5])
     behind.wait_for_readings(3)
 
-    Replica(9).stand(db, name).result(PATIENCE).resign()
+    Replica(9).stand(db, name, "b").result(PATIENCE).resign()
     # Without a final function, the ordinary one reports.
-    background(db.election(name).lead(rank=lambda: 1).stand)
+    background(db.election(name).lead(id="c", rank=lambda: 1).stand)
 
     assert second.result(PATIENCE).epoch == 2
     assert behind.ended_epochs == [0, 1]
@@ -136,7 +136,7 @@ def test_final_coroutine_is_called_until_it_gives_a_rank(db: Client, name: str, 
             await client.election(name).lead(**candidate).stand()
 
     set_quorum(name, 1)
-    candidate = {"rank": lambda: 1 if results else 7, "final_rank": detach, "wait": PATIENCE}
+    candidate = {"id": "a", "rank": lambda: 1 if results else 7, "final_rank": detach, "wait": PATIENCE}
     asyncio.run(main()) if is_async else db.election(name).lead(**candidate).stand()
 
     assert post("/v1/elections/leader", name=name)["term"]["leader"]["rank"] == "7"
@@ -158,8 +158,8 @@ def test_slow_function_causes_no_warning(db: Client, name: str, caplog: pytest.L
         time.sleep(0.6)
         return replica.position()
 
-    post("/v1/elections/policy", name=name, set={"quorum": 2, "settle_s": 1})
-    background(db.election(name).lead(rank=slow, final_rank=replica.detach).stand)
+    post("/v1/elections/policy", name=name, set={"replicas": {"ids": ["a", "b"]}, "settle_s": 1})
+    background(db.election(name).lead(id="a", rank=slow, final_rank=replica.detach).stand)
 
     replica.wait_for_readings(4)
     assert "an outdated rank may decide" not in caplog.text

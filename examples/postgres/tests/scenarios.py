@@ -84,7 +84,7 @@ def add_stray_candidate(deployment: Deployment, writers: Writers, primary: Node)
 
 
 def lose_two_nodes(deployment: Deployment, writers: Writers, primary: Node) -> float:
-    """Replace two nodes with empty ones, which must not count, and lower the quorum as the guide says."""
+    """Replace two nodes with empty ones, which must not count, and accept the loss as the guide says."""
     lagging, survivor = deployment.standbys()
     hold_back(writers, primary, lagging)
     killed = time.monotonic()
@@ -97,9 +97,7 @@ def lose_two_nodes(deployment: Deployment, writers: Writers, primary: Node) -> f
     election = deployment.election
     wait_for("two ineligible nodes", lambda: sum(one.ineligible for one in election.candidates()) == 2)
     deployment.wait_for_lone_report(survivor)
-    deployment.set_policy("--quorum", "1")
-    wait_for("a leader", election.leader)
-    deployment.set_policy("--quorum", "2")
+    deployment.tenure("transfer", deployment.name, "--to", survivor.name, "--accept-loss")
     return wait_for_successor(writers, primary, killed).acknowledged - killed
 
 

@@ -8,7 +8,7 @@ use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::list_elections_response::Election;
 use tenure_proto::tenure::v1::{
     ElectionHistoryRequest, ElectionHistoryResponse, ElectionLeaderRequest, ElectionLeaderResponse,
-    ElectionTerm, ListElectionsRequest, ListElectionsResponse,
+    ElectionPolicy, ElectionTerm, ListElectionsRequest, ListElectionsResponse,
 };
 
 use super::keys::{Keys, Timer};
@@ -61,8 +61,9 @@ impl<P: Primitives> Elections<P> {
                 candidate.ineligible_reason = reason.unwrap_or_default();
                 candidate.report_missing = response.awaits_reports && !reports.includes(candidate);
             }
+            response.policy =
+                Some(ElectionPolicy { settle_s: state.settle_s(), ..state.policy.to_message() });
             response.handover = state.handover.map(|handover| handover.value);
-            response.policy = Some(state.policy.to_message());
         }
         Ok(response)
     }

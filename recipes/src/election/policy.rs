@@ -28,20 +28,26 @@ impl<P: Primitives> Elections<P> {
         Ok(ElectionPolicyResponse { header: header(state.revision), policy: Some(state.policy.to_message()) })
     }
 
-    /// Refuses a policy that newly combines a quorum with preemption. Only final ranks show whether a
-    /// candidate can win, and they exist only after the term has ended.
-    pub async fn check_preemption(&self, name: &str, policy: &ElectionPolicy) -> Result<(), Error> {
-        if policy.preemption() != Preemption::Graceful {
-            return Ok(());
-        }
-
+    /// Refuses a policy that makes a quorum unsafe. A stored one keeps working, and can be changed otherwise.
+    pub async fn check_quorum(&self, name: &str, policy: &ElectionPolicy) -> Result<(), Error> {
         validate::name(name)?;
         let current = self.read(&self.keys(name), Candidates::None).await?.policy;
-        if completed(policy, &current).quorum() == 0 || (current.preempts && current.has_quorum()) {
-            return Ok(());
-        }
-        let text = "a quorum cannot be combined with preemption, because a lagging replica would end terms \
-                    that it cannot win; set the preemption to never, and use a transfer instead";
+        let policy = completed(policy, &current)?;
+
+        let lacked_list = current.has_quorum() && current.eligibility.replicas.is_empty();
+        let text = match policy.preemption() {
+            _ if policy.quorum() == 0 => return Ok(()),
+            _ if policy.replicas.is_none() && !lacked_list => {
+                "a quorum needs the list of its replicas, or one replica can count twice under two IDs; set \
+                 the replicas, or a quorum of 0"
+            }
+            // Only final ranks show whether a candidate can win, and they exist only after the term has ended.
+            Preemption::Graceful if !(current.preempts && current.has_quorum()) => {
+                "a quorum cannot be combined with preemption, because a lagging replica would end terms that \
+                 it cannot win; set the preemption to never, and use a transfer instead"
+            }
+            Preemption::Graceful | Preemption::Never => return Ok(()),
+        };
         Err(Refusal::new(Reason::Invalid, text).into())
     }
 
@@ -54,7 +60,7 @@ impl<P: Primitives> Elections<P> {
                 self.primitives.check_space(policy.encoded_len()).await?;
             }
 
-            let policy = completed(policy, &current);
+            let policy = completed(policy, &current)?;
             validate::quorum_of_replicas(&policy)?;
             let txn = TxnRequest {
                 compare: vec![ops::modified_at(keys.policy(), current.mod_revision)],
@@ -70,24 +76,36 @@ impl<P: Primitives> Elections<P> {
 
 /// Returns the policy to store. What a request omits of the quorum and the replicas is kept, so that a
 /// client that does not know them cannot remove them.
-fn completed(requested: &ElectionPolicy, current: &Policy) -> ElectionPolicy {
+fn completed(requested: &ElectionPolicy, current: &Policy) -> Result<ElectionPolicy, Refusal> {
     let current_ids = &current.eligibility.replicas;
+    let ids = requested.replicas.as_ref().map_or(current_ids, |replicas| &replicas.ids).clone();
     let majority = |ids: &[String]| ids.len() as i64 / 2 + 1;
 
-    let default_quorum = match &requested.replicas {
-        Some(Replicas { ids }) if !ids.is_empty() => {
-            // Lowering a quorum that an operator has chosen could lose commits.
-            let was_majority = !current_ids.is_empty() && current.quorum == majority(current_ids);
-            let chosen = if was_majority { 0 } else { current.quorum.min(ids.len() as i64) };
-            majority(ids).max(chosen)
+    // Version 0.7.0 does not store the choice.
+    let was_majority = !current_ids.is_empty() && current.quorum == majority(current_ids);
+    let was_chosen = current.has_quorum() && (current.is_quorum_chosen || !was_majority);
+    let is_listed = requested.replicas.is_some() && !ids.is_empty();
+
+    let quorum = match requested.quorum {
+        Some(quorum) => quorum,
+        None if is_listed && !was_chosen => majority(&ids),
+        None if is_listed && ids.len() != current_ids.len() && current.quorum < majority(&ids) => {
+            let text = format!(
+                "the chosen quorum of {} is no majority of {} replicas; name the quorum with the list",
+                current.quorum,
+                ids.len()
+            );
+            return Err(Refusal::new(Reason::Invalid, text));
         }
-        _ => current.quorum,
+        None => current.quorum,
     };
 
-    let ids = requested.replicas.as_ref().map_or(current_ids, |replicas| &replicas.ids).clone();
-    ElectionPolicy {
-        quorum: Some(requested.quorum.unwrap_or(default_quorum)).filter(|quorum| *quorum > 0),
+    // A client that sends back what it has read chooses nothing.
+    let is_named = requested.quorum.is_some() && (requested.quorum_chosen || quorum != current.quorum);
+    Ok(ElectionPolicy {
+        quorum: Some(quorum).filter(|quorum| *quorum > 0),
+        quorum_chosen: quorum > 0 && (was_chosen || is_named),
         replicas: (!ids.is_empty()).then_some(Replicas { ids }),
         ..requested.clone()
-    }
+    })
 }

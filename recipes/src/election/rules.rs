@@ -168,6 +168,9 @@ pub(super) fn switch_over(state: &State, request: &TransferRequest) -> Verdict<T
         Some(_) | None => {}
     }
 
+    if request.epoch.is_some_and(|epoch| epoch != state.epoch()) {
+        return Verdict::Respond(TransferStatus::Rejected(Reason::Superseded));
+    }
     let Some(term) = state.leading() else {
         return Verdict::Respond(TransferStatus::Rejected(Reason::NoLeader));
     };
@@ -199,6 +202,49 @@ pub(super) fn switch_over(state: &State, request: &TransferRequest) -> Verdict<T
         skip_delay: request.skip_delay,
     };
     Verdict::Apply(Box::new(request_handover(handover.clone())), TransferStatus::InProgress(handover))
+}
+
+/// Decides an operator's request to end one vacancy without the quorum. A repeated request finds that its
+/// target leads.
+pub(super) fn accept_loss(state: &State, request: &TransferRequest) -> Verdict<TransferStatus> {
+    let reject = |reason| Verdict::Respond(TransferStatus::Rejected(reason));
+    let is_target =
+        |term: &&ElectionTerm| term.leader.as_ref().is_some_and(|one| one.id == request.to_candidate_id);
+    if let Some(term) = state.leading().filter(is_target) {
+        return Verdict::Respond(TransferStatus::AlreadyLeader(Box::new(term.clone())));
+    }
+    if request.epoch != Some(state.epoch()) {
+        return reject(Reason::Superseded);
+    }
+
+    // The former leader may still work until these have ended.
+    let is_delayed = [Timer::Revocation, Timer::DelayPending, Timer::Delay]
+        .into_iter()
+        .any(|timer| state.is_running(timer));
+    if state.has_leader || state.lost_term().is_some() || is_delayed || !state.policy.has_quorum() {
+        return reject(Reason::NoLoss);
+    }
+    if state.find_eligible(&request.to_candidate_id, request.to_session_id).is_none() {
+        return reject(Reason::TargetGone);
+    }
+
+    // The candidates are in the order of their ranks.
+    let reports = state.reports();
+    let mut reported = state.candidates.iter().filter(|one| reports.includes(&one.value));
+    let greatest = reported.clone().next().map(|one| one.value.rank);
+    let Some(target) = reported.find(|one| one.value.id == request.to_candidate_id) else {
+        return reject(Reason::TargetSilent);
+    };
+    if Some(target.value.rank) != greatest {
+        return reject(Reason::TargetBehind);
+    }
+
+    let mut transition = start_term(state, Some(target));
+    // A report that has arrived since the read may be greater.
+    transition.start.iter_mut().for_each(|start| start.by_order = true);
+    transition.handover = state.handover.as_ref().map(|_| aborted(Reason::Superseded));
+    // The caller reads the term from the decision.
+    Verdict::Apply(Box::new(transition), TransferStatus::Rejected(Reason::Superseded))
 }
 
 /// Returns the transition due during a term: a preemption, or the end of a switchover.
@@ -308,7 +354,7 @@ fn due_in_vacancy(state: &State) -> Option<Transition> {
 /// Fills a vacancy that is not subject to a lock delay.
 fn fill_vacancy(state: &State) -> Transition {
     let target = state.handover_target();
-    let settle_s = state.policy.settle_s;
+    let settle_s = state.settle_s();
     // Unless a switchover names the successor, allow `settle_s` for better candidates to enter.
     if target.is_none() && state.best_candidate().is_some() && settle_s > 0 {
         if !state.has_settling_started() {

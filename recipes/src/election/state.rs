@@ -23,6 +23,8 @@ use crate::primitives::Failure;
 pub(super) const HISTORY_TERMS: i64 = 1_000;
 /// Default time in seconds that a leader has to hand over.
 pub(super) const DEADLINE_S: i64 = 30;
+/// Default settling period in seconds for live ranks, which are read twice per second in a vacancy.
+const LIVE_SETTLE_S: i64 = 2;
 
 /// An election at one revision.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -91,6 +93,7 @@ pub(super) struct Policy {
     pub mod_revision: i64,
     /// 0 if there is none.
     pub quorum: i64,
+    pub is_quorum_chosen: bool,
     pub settle_s: i64,
     pub lock_delay_s: i64,
     pub min_tenure_s: i64,
@@ -277,6 +280,15 @@ impl State {
         self.has_leader && !self.reports().is_attainable(None)
     }
 
+    /// Returns the settling period in seconds. Without one, a live rank from before the vacancy would decide.
+    pub(super) fn settle_s(&self) -> i64 {
+        let has_live_ranks = self.candidates.iter().any(|candidate| candidate.value.live_rank);
+        match self.policy.settle_s {
+            0 if has_live_ranks && !self.policy.has_quorum() => LIVE_SETTLE_S,
+            settle_s => settle_s,
+        }
+    }
+
     /// Returns whether the settling period of the current vacancy has started. A period counts only
     /// while an eligible candidate that was present at its start is still waiting.
     pub(super) fn has_settling_started(&self) -> bool {
@@ -300,6 +312,7 @@ impl Policy {
         Policy {
             mod_revision,
             quorum: policy.quorum(),
+            is_quorum_chosen: policy.quorum_chosen,
             settle_s: policy.settle_s,
             lock_delay_s: policy.lock_delay_s,
             min_tenure_s: policy.min_tenure_s,
@@ -325,6 +338,7 @@ impl Policy {
             // A client that sent the list back without a quorum would ask for a majority.
             quorum: (self.has_quorum() || !ids.is_empty()).then_some(self.quorum),
             replicas: (!ids.is_empty()).then_some(Replicas { ids }),
+            quorum_chosen: false,
         }
     }
 

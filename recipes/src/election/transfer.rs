@@ -90,9 +90,11 @@ impl<P: Primitives> TransferProgress<P> {
     }
 
     async fn request_transfer(&self) -> Result<(TransferStatus, i64), Error> {
-        let rule = |state: &state::State| rules::switch_over(state, &self.request);
-        let decision = self.elections.decide(&self.keys, rule).await?;
-        Ok((decision.outcome, decision.revision))
+        let rule = if self.request.accept_loss { rules::accept_loss } else { rules::switch_over };
+        let decision = self.elections.decide(&self.keys, |state| rule(state, &self.request)).await?;
+
+        let started = decision.next.map(|term| TransferStatus::AlreadyLeader(Box::new(term)));
+        Ok((started.unwrap_or(decision.outcome), decision.revision))
     }
 
     /// Queues the first event, and starts the watch if the switchover is still in progress.

@@ -77,6 +77,11 @@ pub(super) fn transfer(request: &TransferRequest) -> Result<(), Refusal> {
     check::printable(Reason::IdInvalid, "the transfer id", &request.transfer_id)?;
     check::id("candidate", &request.to_candidate_id)?;
     check::optional_id("requester", &request.requested_by)?;
+    if request.accept_loss && request.epoch.is_none() {
+        let text =
+            "accept_loss needs the epoch that has ended, so that a late copy cannot end a later vacancy";
+        return Err(Refusal::new(Reason::Invalid, text));
+    }
     check_range("deadline_s", request.deadline_s, PAUSE_S_MAX)
 }
 

@@ -17,8 +17,13 @@ use crate::planted::{self, Bug};
 /// a leader's death.
 pub(super) const LEADERLESS_MS: i64 = 45_000;
 
-const LOWER_QUORUM: &str = "start or repair the missing candidates; if they are lost for good, run \
-    `tenure policy election {} --quorum N` with a lower N, which loses the commits that only they had";
+const ACCEPT_LOSS: &str = "start or repair the missing candidates; if they are lost for good, make sure that \
+    they are stopped, and run `tenure transfer {} --to ID --accept-loss`, which loses the commits that only they had";
+const LIST_REPLICAS: &str =
+    "run `tenure policy election {} --replicas ID,...` with the IDs of its candidates";
+const RAISE_QUORUM: &str = "run `tenure policy election {} --quorum N` with a majority of the replicas";
+const STOP_UNLISTED: &str = "stop it, or list it by \"Add or remove a replica\" in docs/elect-a-primary.md; a \
+    failover can lose the commits that it acknowledges";
 const PASS_EPOCHS: &str = "start or repair the missing candidates; if they have seen a later epoch, keep \
     the quorum and follow \"When epochs go back\" in docs/elect-a-primary.md";
 const REPAIR_REPLICAS: &str = "see `tenure why {}` and the candidates' logs; if their data is lost, follow \
@@ -150,7 +155,7 @@ impl Election {
                 self.candidates.iter().any(|candidate| eligibility.reason(candidate).is_none());
             let remedy = match has_eligible {
                 _ if self.may_have_lost_epochs(cluster_id) => PASS_EPOCHS,
-                true => LOWER_QUORUM,
+                true => ACCEPT_LOSS,
                 false => REPAIR_REPLICAS,
             };
             return (is_stuck || is_overdue).then(|| problem(&predicate).with_remedy(remedy));
@@ -185,7 +190,7 @@ impl Election {
     }
 
     /// Reports a working election with a quorum that would not survive the loss of its leader, that has a
-    /// replica twice, or whose policy predates the refusal of preemption.
+    /// replica twice or outside its list, or whose policy is unsafe.
     fn degradation(&self, name: &str) -> Option<Problem> {
         let leader = self.running_term()?.leader.as_ref().filter(|_| self.policy.quorum() > 0)?;
         let problem = |predicate: &str| Problem::new(Code::ElectionDegraded, name, predicate);
@@ -203,9 +208,28 @@ impl Election {
             return Some(problem(&predicate).with_remedy(STOP_DUPLICATE));
         }
 
-        let predicate = "has both a quorum and preemption, so a lagging replica can end a working term";
-        (self.policy.preemption() == Preemption::Graceful)
-            .then(|| problem(predicate).with_remedy(END_PREEMPTION))
+        if self.policy.preemption() == Preemption::Graceful {
+            let predicate = "has both a quorum and preemption, so a lagging replica can end a working term";
+            return Some(problem(predicate).with_remedy(END_PREEMPTION));
+        }
+
+        let Some(listed) = self.policy.replicas.as_ref().map(|replicas| &replicas.ids) else {
+            let predicate = "has a quorum without a list of replicas, so one replica can count twice";
+            return Some(problem(predicate).with_remedy(LIST_REPLICAS));
+        };
+        let is_unlisted = |one: &&Candidate| one.live_rank && !one.ineligible && !listed.contains(&one.id);
+        if let Some(unlisted) = self.candidates.iter().find(is_unlisted) {
+            let predicate = format!("has the ranked candidate {}, which is not in its list", unlisted.id);
+            return Some(problem(&predicate).with_remedy(STOP_UNLISTED));
+        }
+
+        let quorum = self.policy.quorum();
+        let has_majority = 2 * listed.iter().filter(|id| ids.contains(id)).count() > listed.len();
+        (2 * quorum < listed.len() as i64 && has_majority).then(|| {
+            let predicate =
+                format!("has a quorum of {quorum} among {} replicas, so a lagging one can win", listed.len());
+            problem(&predicate).with_remedy(RAISE_QUORUM)
+        })
     }
 
     /// Adds a refused candidate to the problem of a vacancy. If no other candidate stands, that one makes

@@ -94,7 +94,7 @@ pub(super) fn build_config(flags: Flags, warnings: &mut Vec<String>) -> Result<C
             datacenter: dns.dns_datacenter,
             names: dns.dns_names,
             patroni: dns.dns_patroni,
-            max_stale: Some(dns.dns_max_stale).filter(|limit| !limit.is_zero()),
+            max_stale: dns.dns_max_stale,
         },
         check_networks: flags.checks.check_networks,
         advertise_client_urls,

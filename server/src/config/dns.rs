@@ -19,7 +19,7 @@ pub struct Dns {
     pub names: Names,
     /// The key prefix of Patroni's clusters, with a slash at both ends.
     pub patroni: Option<String>,
-    /// Time without a leader after which queries fail.
+    /// Time without a leader after which queries fail, if one was chosen. Zero means never.
     pub max_stale: Option<Duration>,
 }
 

@@ -283,9 +283,9 @@ pub(super) struct DnsFlags {
     #[arg(long, default_value = "", hide_default_value = true, value_name = "NAMES", value_parser = parse_names)]
     pub dns_names: Names,
     /// Time without a leader after which DNS queries get SERVFAIL, so that resolvers use another
-    /// member; 5s is recommended, and 0 means no limit.
-    #[arg(long, default_value = "0s", value_name = "DURATION", value_parser = parse_duration)]
-    pub dns_max_stale: Duration,
+    /// member; 0 means no limit [default: 5s for the leaders of elections, and 0 for other names]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    pub dns_max_stale: Option<Duration>,
 }
 
 #[derive(Debug, clap::Args)]

@@ -319,6 +319,23 @@ fn member_fails_queries_beyond_the_staleness_limit() {
 }
 
 #[test]
+fn member_without_a_leader_fails_only_queries_for_elections_by_default() {
+    let mut cluster = Cluster::prepared(2, &[]);
+    let dns_port = free_port();
+    cluster.members[0].launch.extra_flags.push(format!("--listen-dns=127.0.0.1:{dns_port}"));
+    cluster.start_all();
+    register(cluster.members[0].launch.client_port, "web-1", "10.0.0.1", &json!({}));
+    wait_for_records(dns_port, "web.service.tenure", TYPE::A, &["10.0.0.1"]);
+
+    cluster.members[1].kill();
+    let deadline = Deadline::after(TIMEOUT);
+    while resolve(dns_port, "db.leader.tenure", TYPE::A).rcode() != RCODE::ServerFailure {
+        assert!(deadline.pause(), "the member still answers for an election");
+    }
+    wait_for_records(dns_port, "web.service.tenure", TYPE::A, &["10.0.0.1"]);
+}
+
+#[test]
 fn backend_name_exists_only_with_instances() {
     let (server, dns_port) = start();
     let client_port = server.launch.client_port;

@@ -300,7 +300,7 @@ test("a failover has times and a timeline", async () => {
 
 test("an election shows missing reports, a starting leader and a failed term", async () => {
   const name = "ledger";
-  await call("/v1/elections/policy", { name, set: { quorum: 2 } });
+  await call("/v1/elections/policy", { name, set: { replicas: { ids: ["ahead", "behind"] } } });
   const sessions = { ahead: await stand(name, "ahead", { proclaims_when_ready: true }), behind: await stand(name, "behind") };
   const report = (id, rank) => call("/v1/elections/update-candidate", { name, candidate_id: id, session_id: sessions[id], seq: 1, rank, ended_epoch: 0 });
 

@@ -100,14 +100,13 @@ fn eligibility_follows_the_rank_command_and_every_display_says_why() {
         std::fs::write(&script, text).unwrap();
         until(text, || ineligible() == expected);
     }
-    assert!(member.ok("why db").contains("has no settling period"));
     member.ok("transfer db --to near");
 }
 
 #[test]
 fn quorum_waits_for_slow_final_ranks_and_fails_a_transfer_to_a_lagging_replica() {
     let member = Single::start(&[]);
-    member.ok("policy election db --quorum 2");
+    member.ok("policy election db --quorum 2 --replicas lagging,fixed,first,second");
     let _lagging = stand(&member, "lagging", &["--priority", "9", "--rank-command", "echo 90"]);
     let _fixed = stand(&member, "fixed", &[]);
     until("only one report is missing", || {
@@ -153,6 +152,19 @@ fn listed_replicas_alone_count_and_their_shortage_is_a_problem() {
 
     let _c = stand(&member, "c", &["--rank-command", "echo 1"]);
     until("the problem has ended", || !is_degraded());
+}
+
+#[test]
+fn survivor_leads_once_the_loss_is_accepted() {
+    let member = Single::start(&[]);
+    assert!(member.err("policy election db --quorum 2").1.contains("needs the list of its replicas"));
+    member.ok("policy election db --replicas a,b,c");
+    let _survivor = stand(&member, "c", &["--rank-command", "echo 1"]);
+    until("its rank is final", || member.ok("why db").contains("1 of 2 required final ranks"));
+
+    assert!(member.err("transfer db --to c --accept-loss --epoch 5").1.contains("another term"));
+    assert_eq!(member.ok("transfer db --to c --accept-loss"), "c leads, epoch 1\n");
+    assert!(member.ok("policy election db -o json").contains(r#""quorum":2"#));
 }
 
 #[test]
@@ -237,7 +249,7 @@ fn signalled_command_is_known_to_be_stopping_although_its_check_passes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn full_store_refuses_a_transfer_whose_quorum_needs_the_leader() {
     let member = Single::start(&["--compact-when-full=false"]);
-    member.ok("policy election db --quorum 2");
+    member.ok("policy election db --replicas primary,standby");
     let _primary = stand(&member, "primary", &["--rank-command", "echo 2"]);
     let _standby = stand(&member, "standby", &["--rank-command", "echo 1"]);
     wait_for_leader(&member, "primary");

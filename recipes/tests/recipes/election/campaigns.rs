@@ -460,7 +460,6 @@ fn live_ranks_settle_however_the_term_ends() {
     for end_term in [resign, depose] {
         let fixture = Fixture::with([1, 2, 3]);
         fixture.stand("primary", 1);
-        fixture.set_policy(ElectionPolicy { settle_s: 2, ..Default::default() });
         fixture.stand_as(CampaignRequest { rank: 100, live_rank: true, ..campaign("advanced", 2) });
         fixture.stand_as(CampaignRequest { rank: 120, live_rank: true, ..campaign("stalled", 3) });
 

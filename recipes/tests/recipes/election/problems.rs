@@ -130,7 +130,10 @@ fn missing_report_is_named_and_at_once_if_it_cannot_come() {
     assert_eq!(codes_after(&fixture, 44), []);
     assert_eq!(codes_after(&fixture, 1), [ElectionVacant]);
     let problem = problems(&fixture)[0].to_message();
-    assert!(problem.message.contains("none from c") && problem.remedy.contains("--quorum"), "{problem:?}");
+    assert!(
+        problem.message.contains("none from c") && problem.remedy.contains("--accept-loss"),
+        "{problem:?}"
+    );
 
     let fixture = three_replicas();
     fixture.store.expire(1);
@@ -249,6 +252,23 @@ fn quorum_with_preemption_is_a_problem() {
     assert!(problems(&fixture)[0].remedy.contains("--preemption never"));
 }
 
+#[test]
+fn unsafe_list_or_quorum_is_a_problem() {
+    let remedy = |change: &dyn Fn(&Fixture)| {
+        let fixture = three_replicas();
+        assert_eq!(codes_after(&fixture, 1), []);
+        change(&fixture);
+        assert_eq!(codes_after(&fixture, 1), [ElectionDegraded]);
+        problems(&fixture)[0].remedy
+    };
+
+    let lowered = ElectionPolicy { quorum: Some(1), ..Default::default() };
+    assert!(remedy(&|fixture| fixture.set_policy(lowered.clone())).contains("--quorum N"));
+    assert!(remedy(&|fixture| fixture.set_policy(listing(&[]))).contains("--replicas"));
+    let removed = CampaignRequest { live_rank: true, ..campaign("d", 4) };
+    assert!(remedy(&|fixture| drop(fixture.stand_as(removed.clone()))).contains("stop it"));
+}
+
 fn report_stopping(fixture: &Fixture, stopping_token: i64) -> Vec<Code> {
     let request = UpdateCandidateRequest { name: NAME.into(), stopping_token, ..Default::default() };
     let elections = fixture.elections();
@@ -306,12 +326,12 @@ fn stopping_leader_is_a_problem_until_another_leads() {
 }
 
 #[test]
-fn lower_quorum_is_not_advised_after_a_restore() {
+fn accepting_a_loss_is_not_advised_after_a_restore() {
     let fixture = three_replicas();
     fixture.resign(fixture.token());
     let advises_it = || {
         assert_eq!(codes_after(&fixture, 50), [ElectionVacant]);
-        problems(&fixture)[0].remedy.contains("--quorum N")
+        problems(&fixture)[0].remedy.contains("--accept-loss")
     };
 
     assert!(advises_it());

@@ -9,12 +9,13 @@ use super::fixture::{Fixture, NAME, campaign, transfer};
 use crate::support::run;
 
 const SESSIONS: [i64; 4] = [1, 2, 3, 4];
+const FOUR: [&str; 4] = ["a", "b", "c", "d"];
 
 /// Returns an election with a quorum of 2, in which a leads with rank 10, and b and c wait.
 pub fn three_replicas() -> Fixture {
     let fixture = Fixture::with(SESSIONS);
     fixture.store.start_wall_clock();
-    fixture.set_policy(ElectionPolicy { quorum: Some(2), ..Default::default() });
+    fixture.set_policy(listing(&["a", "b", "c"]));
     for (id, session) in [("a", 1), ("b", 2), ("c", 3)] {
         fixture.stand_as(CampaignRequest { live_rank: true, ..campaign(id, session) });
     }
@@ -80,7 +81,8 @@ fn quorum_stays_until_a_policy_names_another() {
     fixture.set_policy(ElectionPolicy { quorum: Some(1), ..Default::default() });
     assert_eq!(fixture.current_leader(), Some((2, "c".into())));
     fixture.set_policy(ElectionPolicy { quorum: Some(0), ..Default::default() });
-    assert_eq!(fixture.resign(fixture.token()).next.unwrap().epoch, 3);
+    fixture.resign(fixture.token());
+    assert_eq!(fixture.leader().pause(), Pause::Settle);
 }
 
 #[test]
@@ -123,7 +125,7 @@ fn forced_transfer_gives_its_target_time_to_report() {
 #[test]
 fn transfer_that_cannot_reach_the_quorum_leaves_the_leader() {
     let fixture = three_replicas();
-    fixture.set_policy(ElectionPolicy { quorum: Some(4), ..Default::default() });
+    fixture.set_policy(ElectionPolicy { quorum: Some(4), ..listing(&FOUR) });
     assert_eq!(outcome(&fixture), (Phase::Aborted, Reason::TooFewReports, "a".into()));
 }
 
@@ -143,7 +145,7 @@ fn full_store_postpones_a_preemption_whose_quorum_needs_the_leader() {
     for (quorum, is_postponed) in [(3, false), (4, true)] {
         let fixture = three_replicas();
         let preemption = Preemption::Graceful.into();
-        fixture.set_policy(ElectionPolicy { quorum: Some(quorum), preemption, ..Default::default() });
+        fixture.set_policy(ElectionPolicy { quorum: Some(quorum), preemption, ..listing(&FOUR) });
         fixture.stand_as(CampaignRequest { priority: 1, rank: 9, live_rank: true, ..campaign("d", 4) });
 
         fixture.store.set_full(true);
@@ -159,7 +161,11 @@ fn full_store_postpones_a_preemption_whose_quorum_needs_the_leader() {
 #[test]
 fn lagging_candidate_preempts_only_once() {
     let fixture = three_replicas();
-    fixture.set_policy(ElectionPolicy { preemption: Preemption::Graceful.into(), ..Default::default() });
+    fixture.set_policy(ElectionPolicy {
+        quorum: Some(2),
+        preemption: Preemption::Graceful.into(),
+        ..listing(&FOUR)
+    });
     fixture.stand_as(CampaignRequest { priority: 1, rank: 9, ..campaign("d", 4) });
     assert_eq!(fixture.leader().handover, None);
 
@@ -204,9 +210,9 @@ fn unlisted_leader_does_not_count_for_its_transfer() {
 }
 
 #[test]
-fn quorum_follows_the_majority_unless_a_greater_one_was_chosen() {
+fn quorum_follows_the_majority_unless_one_was_chosen() {
     let fixture = Fixture::with(SESSIONS);
-    let first = |count: usize| listing(&["a", "b", "c", "d", "e"][..count]);
+    let first = |count: usize| listing(&["a", "b", "c", "d", "e", "f", "g", "h"][..count]);
     let with_quorum = |quorum| ElectionPolicy { quorum: Some(quorum), ..Default::default() };
 
     for (policy, expected) in [
@@ -215,16 +221,68 @@ fn quorum_follows_the_majority_unless_a_greater_one_was_chosen() {
         (first(3), (2, 3)),
         // Clients of earlier versions know neither field, or only the quorum.
         (ElectionPolicy::default(), (2, 3)),
-        (with_quorum(3), (3, 3)),
-        (first(3), (3, 3)),
-        (with_quorum(1), (1, 3)),
+        (with_quorum(2), (2, 3)),
         (first(5), (3, 5)),
-        (first(0), (3, 0)),
+        (with_quorum(4), (4, 5)),
+        // The chosen quorum happens to be the majority of six.
+        (first(6), (4, 6)),
+        (first(5), (4, 5)),
+        (ElectionPolicy { quorum: Some(0), ..first(0) }, (0, 0)),
+        (first(7), (4, 7)),
+        (ElectionPolicy { quorum_chosen: true, ..with_quorum(4) }, (4, 7)),
+        (first(4), (4, 4)),
     ] {
         fixture.set_policy(policy.clone());
         let stored = fixture.leader().policy.unwrap();
         assert_eq!((stored.quorum(), stored.replicas.unwrap_or_default().ids.len()), expected, "{policy:?}");
     }
+
+    let request = ElectionPolicyRequest { name: NAME.into(), set: Some(first(8)) };
+    let elections = fixture.elections();
+    let error = run(async move { elections.policy(&request).await }).unwrap_err();
+    assert!(error.to_string().contains("the chosen quorum of 4 is no majority of 8"), "{error}");
+}
+
+#[test]
+fn accepted_loss_ends_one_vacancy() {
+    let fixture = three_replicas();
+    fixture.set_policy(ElectionPolicy { quorum: Some(3), ..Default::default() });
+    let accept = |id: &str, epoch| {
+        let event =
+            fixture.transfer(TransferRequest { accept_loss: true, epoch: Some(epoch), ..transfer("t", id) });
+        (event.phase(), event.reason(), event.epoch)
+    };
+    assert_eq!(accept("b", 1), (Phase::Aborted, Reason::NoLoss, 0));
+
+    fixture.resign(fixture.token());
+    fixture.report("c", 3, 1, 5);
+    assert_eq!(accept("b", 1), (Phase::Aborted, Reason::TargetSilent, 0));
+    fixture.report("b", 2, 1, 20);
+    assert_eq!(accept("c", 1), (Phase::Aborted, Reason::TargetBehind, 0));
+    for _ in 0..2 {
+        assert_eq!(accept("b", 1), (Phase::Committed, Reason::None, 2));
+    }
+
+    fixture.resign(fixture.token());
+    fixture.report("c", 3, 2, 5);
+    assert_eq!(accept("c", 1), (Phase::Aborted, Reason::Superseded, 0));
+    assert_eq!(fixture.current_leader(), None);
+}
+
+#[test]
+fn only_an_existing_quorum_may_lack_its_list() {
+    let fixture = Fixture::with(SESSIONS);
+    let is_allowed = |policy: &ElectionPolicy| {
+        let (elections, policy) = (fixture.elections(), policy.clone());
+        run(async move { elections.check_quorum(NAME, &policy).await }).is_ok()
+    };
+    let unlisted = ElectionPolicy { quorum: Some(2), ..listing(&[]) };
+    assert!(!is_allowed(&unlisted));
+
+    fixture.set_policy(unlisted.clone());
+    assert!(is_allowed(&unlisted));
+    fixture.set_policy(listing(&["a", "b", "c"]));
+    assert!(!is_allowed(&unlisted));
 }
 
 #[test]
@@ -249,7 +307,7 @@ fn only_an_existing_policy_may_combine_a_quorum_with_preemption() {
     let preempting = ElectionPolicy { preemption: Preemption::Graceful.into(), ..Default::default() };
     let is_allowed = |policy: &ElectionPolicy| {
         let (elections, policy) = (fixture.elections(), policy.clone());
-        run(async move { elections.check_preemption(NAME, &policy).await }).is_ok()
+        run(async move { elections.check_quorum(NAME, &policy).await }).is_ok()
     };
     let without_quorum = ElectionPolicy { quorum: Some(0), ..preempting.clone() };
     assert_eq!([&preempting, &without_quorum].map(is_allowed), [false, true]);

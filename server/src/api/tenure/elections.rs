@@ -212,7 +212,7 @@ impl ElectionsApi for ElectionsService {
             if policy.replicas.as_ref().is_some_and(|replicas| !replicas.ids.is_empty()) {
                 self.store.require_level(level::ELECTION_REPLICAS, "lists of replicas").await?;
             }
-            elections(&store).check_preemption(name, policy).await.map_err(reason::from_error)?;
+            elections(&store).check_quorum(name, policy).await.map_err(reason::from_error)?;
         }
 
         let response = elections(&store).policy(request.get_ref()).await.map_err(reason::from_error)?;
@@ -284,8 +284,8 @@ impl ElectionsApi for ElectionsService {
         let requires_leader = preconditions::requires_leader(request.metadata());
         let author = authentication::author(&request)?;
 
-        // Skipping the wait lets two leaders overlap, which only an administrator may choose.
-        let claims = if request.get_ref().skip_delay {
+        // Only an administrator may let two leaders overlap, or lose commits.
+        let claims = if request.get_ref().skip_delay || request.get_ref().accept_loss {
             claims::to_administer()
         } else {
             claims::to_write(ELECTION, &request.get_ref().name)

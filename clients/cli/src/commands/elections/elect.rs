@@ -10,13 +10,12 @@ use std::time::Duration;
 use clap::Args;
 use futures::FutureExt;
 use tenure_client::proto::tenure::v1::ElectionResignRequest;
-use tenure_client::{Candidate, Client, Error, Held, ReplaceableSession, Term};
+use tenure_client::{Candidate, Error, Held, ReplaceableSession, Term};
 
 use super::leader_check::{CheckFlags, wait_for_failure};
 use super::rank_command::RankCommand;
 use crate::child::options::StopOptions;
 use crate::child::{Job, Lost, Running, environment, outer_sessions, wait_for_loss};
-use crate::commands::inspection::{show, why};
 use crate::commands::locks::lock::{acquire_failure, close_session, open_session};
 use crate::commands::registry::health_check::LocalCheck;
 use crate::connection::Endpoints;
@@ -155,7 +154,7 @@ impl Elect {
         let candidate = candidate.priority(self.priority).labels(labels);
         let candidate =
             if check.is_some() { candidate.proclaims_when_ready() } else { candidate.value(&self.value) };
-        let candidate = self.with_rank(candidate, &client);
+        let candidate = self.with_rank(candidate);
 
         let mut signals = Signals::listen().map_err(Failure::before_command)?;
         // Scripts wait for the start of this line.
@@ -239,9 +238,8 @@ impl Elect {
     }
 
     /// Lets the candidate's rank follow `--rank-command`, if there is one.
-    fn with_rank(&self, candidate: Candidate, client: &Client) -> Candidate {
+    fn with_rank(&self, candidate: Candidate) -> Candidate {
         let Some(script) = self.rank_command.clone() else { return candidate };
-        tokio::spawn(warn_of_missing_settling(client.clone(), self.name.clone()));
 
         let command = Arc::new(RankCommand::new(script, self.ttl));
         let read = move |ended_epoch| {
@@ -330,10 +328,4 @@ async fn resign(term: &Term, note: String, failed: bool) {
         ..Default::default()
     };
     let _ = tokio::time::timeout(NOTE_TIMEOUT, term.session().client().admin().resign(request)).await;
-}
-
-async fn warn_of_missing_settling(client: Client, name: String) {
-    if show::inspect_election(&client, &name).await.is_ok_and(|state| why::lacks_settling(&state)) {
-        warn(&format!("the election {name} {}", why::describe_missing_settling(&name)));
-    }
 }

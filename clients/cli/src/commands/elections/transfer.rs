@@ -25,7 +25,8 @@ greatest, or misses the deadline, the best candidate leads and the transfer fail
 
 Examples:
   tenure transfer db/main --to n2
-  tenure transfer db/main --to n2 --deadline 60s --force";
+  tenure transfer db/main --to n2 --deadline 60s --force
+  tenure transfer db/main --to n3 --accept-loss";
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
@@ -45,6 +46,13 @@ pub struct Transfer {
     /// the lock delay
     #[arg(long, requires = "force")]
     skip_delay: bool,
+    /// End a vacancy without the election's quorum, and lose the commits that only the missing
+    /// replicas have; stop those first
+    #[arg(long, conflicts_with_all = ["force", "deadline"])]
+    accept_loss: bool,
+    /// Fail unless the latest term has this epoch [default: that of the latest term]
+    #[arg(long, value_name = "N")]
+    epoch: Option<i64>,
     #[command(flatten)]
     endpoints: Endpoints,
 }
@@ -58,7 +66,7 @@ impl Transfer {
         // current leader's fencing token.
         let state = show::inspect_election(&client, &self.name).await?;
         let quorum = state.policy.map_or(0, |policy| policy.quorum());
-        let ElectionTerm { token, leader, .. } = state.term.unwrap_or_default();
+        let ElectionTerm { epoch, token, leader, .. } = state.term.unwrap_or_default();
         let request = TransferRequest {
             name: self.name.clone(),
             transfer_id: format!("{}:{}:{token}", labels::hostname(), std::process::id()),
@@ -66,6 +74,8 @@ impl Transfer {
             deadline_s: whole_seconds(self.deadline).max(1),
             force: self.force,
             skip_delay: self.skip_delay,
+            accept_loss: self.accept_loss,
+            epoch: Some(self.epoch.unwrap_or(epoch)),
             requested_by: labels::operator(),
             ..TransferRequest::default()
         };
@@ -126,17 +136,18 @@ fn abort_message(reason: Reason, to: &str, candidates: &[Candidate]) -> String {
             let cause = target.map(|target| format!("; it {}", target.ineligible_reason)).unwrap_or_default();
             format!("{to} is not an eligible candidate{cause}")
         }
-        Reason::Superseded => "another candidate was elected during the transfer".to_owned(),
+        Reason::Superseded => "another term has started; see `tenure why`".to_owned(),
         Reason::TargetBehind => {
-            format!("{to} is behind: another candidate reported a greater final rank, and leads")
+            format!("{to} is behind: another candidate reported a greater final rank")
         }
         Reason::TargetSilent => {
-            format!("{to} did not report its final rank before the deadline; see `tenure why`")
+            format!("{to} has not reported its final rank in time; see `tenure why`")
         }
         Reason::TooFewReports => {
             "too few candidates can report a final rank for the election's quorum; see `tenure why`"
                 .to_owned()
         }
+        Reason::NoLoss => "the election does not wait for its quorum now; see `tenure why`".to_owned(),
         Reason::Busy => "another transfer is in progress".to_owned(),
         Reason::NoLeader => "the election has no leader".to_owned(),
         Reason::None => "the transfer was aborted".to_owned(),

@@ -82,18 +82,19 @@ pub struct Lock {
 pub struct Election {
     /// Name of the election
     name: String,
-    /// Count and elect only the candidates with these IDs; sets the quorum to a majority of them,
-    /// unless a greater one was chosen
+    /// Count and elect only the candidates with these IDs; the quorum is a majority of them,
+    /// unless one was chosen
     #[arg(long, value_name = "ID,...", value_delimiter = ',', value_parser = parse_replica)]
     replicas: Vec<String>,
-    /// Accept any ID again, and keep the quorum
+    /// Accept any ID again; with --quorum 0
     #[arg(long, conflicts_with = "replicas")]
     no_replicas: bool,
     /// Start a term only when N candidates have reported a final rank, and elect the greatest; with
     /// each commit on W of M replicas, N must exceed M - W; 0 means no quorum
     #[arg(long, value_name = "N")]
     quorum: Option<u32>,
-    /// Time for which a vacant election waits for better candidates and their final ranks
+    /// Time for which a vacant election waits for better candidates and their final ranks; 0 means 2s
+    /// with live ranks and no quorum, and otherwise none
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     settle: Option<Duration>,
     /// Delay before the next election after a leader is lost
@@ -244,6 +245,7 @@ impl Election {
         let before = policy.clone();
         let quorum = self.quorum.map(i64::from);
         policy.quorum = quorum.or(policy.quorum);
+        policy.quorum_chosen = quorum.is_some();
         let replicas = (self.no_replicas || !self.replicas.is_empty()).then_some(self.replicas);
         if let Some(ids) = replicas.clone() {
             // Without a quorum in the request, the server chooses it.

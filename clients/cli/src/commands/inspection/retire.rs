@@ -59,6 +59,9 @@ impl Retire {
 
         let subject = format!("{kind} {}", escape(&self.name));
         match outcome? {
+            Outcome::Retired if matches!(self.kind, Kind::Election) => {
+                print_line(&format!("retired {subject}, with its policy and any list of replicas"))
+            }
             Outcome::Retired => print_line(&format!("retired {subject}")),
             // Not an error, so that scripts can repeat the subcommand.
             Outcome::NotFound => print_line(&format!("nothing to retire: there is no {subject}")),

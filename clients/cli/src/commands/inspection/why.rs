@@ -265,25 +265,10 @@ fn explain_election(name: &str, state: &ElectionLeaderResponse) -> String {
         None if count == 0 => text.push_str(" There are no other candidates."),
         None => text.push_str(&format!(" Waiting candidates: {count}; none can be elected.")),
     }
-    if eligible.iter().any(|candidate| candidate.live_rank) && lacks_settling(state) {
-        text.push_str(&format!(" The election {}.", describe_missing_settling(name)));
-    }
     for candidate in ineligible.iter().take(INELIGIBLE_NAMED_MAX) {
         text.push_str(&format!(" The candidate {} {}.", candidate.id, candidate.ineligible_reason));
     }
     text
-}
-
-pub fn lacks_settling(state: &ElectionLeaderResponse) -> bool {
-    state.policy.as_ref().is_none_or(|policy| policy.settle_s == 0 && policy.quorum() == 0)
-}
-
-/// Returns the rest of a sentence about an election whose candidates have live ranks.
-pub fn describe_missing_settling(name: &str) -> String {
-    format!(
-        "has no settling period, so ranks from before the leader's end decide; run \
-         `tenure policy election {name} --settle 2s`, or for replicas `--replicas ID,...`"
-    )
 }
 
 /// Returns the reason why a vacant election elects no candidate.

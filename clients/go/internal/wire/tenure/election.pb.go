@@ -489,18 +489,20 @@ const (
 	TransferEvent_DEADLINE TransferEvent_Reason = 1
 	// The target is not an eligible candidate, or no longer one.
 	TransferEvent_TARGET_GONE TransferEvent_Reason = 2
-	// Another candidate became the leader.
+	// Another candidate became the leader, or the latest term is not that of `epoch`.
 	TransferEvent_SUPERSEDED TransferEvent_Reason = 3
 	// Another transfer is in progress.
 	TransferEvent_BUSY TransferEvent_Reason = 4
 	// The election is vacant.
 	TransferEvent_NO_LEADER TransferEvent_Reason = 5
-	// Another candidate reported a greater final rank, and leads.
+	// Another candidate reported a greater final rank.
 	TransferEvent_TARGET_BEHIND TransferEvent_Reason = 6
 	// The target did not report its final rank before the deadline.
 	TransferEvent_TARGET_SILENT TransferEvent_Reason = 7
 	// Too few candidates stand for the policy's quorum, or reported before the deadline.
 	TransferEvent_TOO_FEW_REPORTS TransferEvent_Reason = 8
+	// With `accept_loss`: the election has a leader or no quorum, or waits for a revocation or a delay.
+	TransferEvent_NO_LOSS TransferEvent_Reason = 9
 )
 
 // Enum value maps for TransferEvent_Reason.
@@ -515,6 +517,7 @@ var (
 		6: "TARGET_BEHIND",
 		7: "TARGET_SILENT",
 		8: "TOO_FEW_REPORTS",
+		9: "NO_LOSS",
 	}
 	TransferEvent_Reason_value = map[string]int32{
 		"NONE":            0,
@@ -526,6 +529,7 @@ var (
 		"TARGET_BEHIND":   6,
 		"TARGET_SILENT":   7,
 		"TOO_FEW_REPORTS": 8,
+		"NO_LOSS":         9,
 	}
 )
 
@@ -2316,7 +2320,12 @@ type TransferRequest struct {
 	RequestedBy string `protobuf:"bytes,7,opt,name=requested_by,json=requestedBy,proto3" json:"requested_by,omitempty"`
 	// With `force`: the target leads at the deadline, without waiting for the deposed leader or for
 	// the lock delay.
-	SkipDelay     bool `protobuf:"varint,8,opt,name=skip_delay,json=skipDelay,proto3" json:"skip_delay,omitempty"`
+	SkipDelay bool `protobuf:"varint,8,opt,name=skip_delay,json=skipDelay,proto3" json:"skip_delay,omitempty"`
+	// If set, the transfer is SUPERSEDED unless the latest term has this epoch.
+	Epoch *int64 `protobuf:"varint,9,opt,name=epoch,proto3,oneof" json:"epoch,omitempty"`
+	// In a vacancy, elect the target without the policy's quorum, which loses the commits that only the
+	// missing replicas have. It must have the greatest final rank. Needs `epoch` and the root role.
+	AcceptLoss    bool `protobuf:"varint,10,opt,name=accept_loss,json=acceptLoss,proto3" json:"accept_loss,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2403,6 +2412,20 @@ func (x *TransferRequest) GetRequestedBy() string {
 func (x *TransferRequest) GetSkipDelay() bool {
 	if x != nil {
 		return x.SkipDelay
+	}
+	return false
+}
+
+func (x *TransferRequest) GetEpoch() int64 {
+	if x != nil && x.Epoch != nil {
+		return *x.Epoch
+	}
+	return 0
+}
+
+func (x *TransferRequest) GetAcceptLoss() bool {
+	if x != nil {
+		return x.AcceptLoss
 	}
 	return false
 }
@@ -3212,7 +3235,7 @@ func (x *DeposeResponse) GetMaxWaitS() int64 {
 type ElectionPolicy struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Settling period: after a vacancy, time to wait for better candidates, counted from the first
-	// candidate. 0 to 3,600 seconds.
+	// candidate. 0 to 3,600 seconds; 0: 2 if a candidate has `live_rank` and there is no quorum.
 	SettleS int64 `protobuf:"varint,1,opt,name=settle_s,json=settleS,proto3" json:"settle_s,omitempty"`
 	// Lock delay: time without a leader after one was lost, that is, did not resign. 0 to 3,600
 	// seconds.
@@ -3229,12 +3252,15 @@ type ElectionPolicy struct {
 	// A term starts only when this many eligible candidates with different ids have reported a final
 	// rank, and the greatest rank wins. Priority decides only among equal ranks. 0 to 1,000; 0: no
 	// quorum. A new policy without this field keeps the quorum, so that a client that does not know it
-	// cannot remove it. A quorum cannot be newly combined with preemption.
+	// cannot remove it. A new quorum needs `replicas`, and cannot be combined with preemption.
 	Quorum *int64 `protobuf:"varint,8,opt,name=quorum,proto3,oneof" json:"quorum,omitempty"`
 	// Only these candidates can be elected, or count for the quorum. A new policy without this field
-	// keeps the list. One with a list and without `quorum` gets a majority as its quorum, or keeps a
-	// greater quorum that was not the majority of the former list.
-	Replicas      *ElectionPolicy_Replicas `protobuf:"bytes,9,opt,name=replicas,proto3" json:"replicas,omitempty"`
+	// keeps the list. One with a list and without `quorum` gets a majority as its quorum. If a quorum
+	// was chosen, that stays, and a list of which it is no majority is refused.
+	Replicas *ElectionPolicy_Replicas `protobuf:"bytes,9,opt,name=replicas,proto3" json:"replicas,omitempty"`
+	// The quorum does not follow the list. Set this to choose the quorum that is in force; any other
+	// `quorum` is chosen without it.
+	QuorumChosen  bool `protobuf:"varint,10,opt,name=quorum_chosen,json=quorumChosen,proto3" json:"quorum_chosen,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3330,6 +3356,13 @@ func (x *ElectionPolicy) GetReplicas() *ElectionPolicy_Replicas {
 		return x.Replicas
 	}
 	return nil
+}
+
+func (x *ElectionPolicy) GetQuorumChosen() bool {
+	if x != nil {
+		return x.QuorumChosen
+	}
+	return false
 }
 
 type ElectionPolicyRequest struct {
@@ -4464,7 +4497,7 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\vUNSPECIFIED\x10\x00\x12\r\n" +
 	"\tWITHDRAWN\x10\x01\x12\f\n" +
 	"\bRESIGNED\x10\x02\x12\x10\n" +
-	"\fNOT_STANDING\x10\x03\"\x89\x02\n" +
+	"\fNOT_STANDING\x10\x03\"\xcf\x02\n" +
 	"\x0fTransferRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1f\n" +
 	"\vtransfer_id\x18\x02 \x01(\tR\n" +
@@ -4476,7 +4509,12 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\x05force\x18\x06 \x01(\bR\x05force\x12!\n" +
 	"\frequested_by\x18\a \x01(\tR\vrequestedBy\x12\x1d\n" +
 	"\n" +
-	"skip_delay\x18\b \x01(\bR\tskipDelay\"\xcc\x04\n" +
+	"skip_delay\x18\b \x01(\bR\tskipDelay\x12\x19\n" +
+	"\x05epoch\x18\t \x01(\x03H\x00R\x05epoch\x88\x01\x01\x12\x1f\n" +
+	"\vaccept_loss\x18\n" +
+	" \x01(\bR\n" +
+	"acceptLossB\b\n" +
+	"\x06_epoch\"\xd9\x04\n" +
 	"\rTransferEvent\x12B\n" +
 	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\x12B\n" +
 	"\x05phase\x18\x02 \x01(\x0e2,.tenure.client.tenure.v1.TransferEvent.PhaseR\x05phase\x12E\n" +
@@ -4493,7 +4531,7 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\n" +
 	"\x06FORCED\x10\x04\x12\v\n" +
 	"\aABORTED\x10\x05\x12\f\n" +
-	"\bPROGRESS\x10\x06\"\x95\x01\n" +
+	"\bPROGRESS\x10\x06\"\xa2\x01\n" +
 	"\x06Reason\x12\b\n" +
 	"\x04NONE\x10\x00\x12\f\n" +
 	"\bDEADLINE\x10\x01\x12\x0f\n" +
@@ -4504,7 +4542,8 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\tNO_LEADER\x10\x05\x12\x11\n" +
 	"\rTARGET_BEHIND\x10\x06\x12\x11\n" +
 	"\rTARGET_SILENT\x10\a\x12\x13\n" +
-	"\x0fTOO_FEW_REPORTS\x10\b\"\xef\x01\n" +
+	"\x0fTOO_FEW_REPORTS\x10\b\x12\v\n" +
+	"\aNO_LOSS\x10\t\"\xef\x01\n" +
 	"\rEndedTransfer\x12B\n" +
 	"\x05phase\x18\x01 \x01(\x0e2,.tenure.client.tenure.v1.TransferEvent.PhaseR\x05phase\x12E\n" +
 	"\x06reason\x18\x02 \x01(\x0e2-.tenure.client.tenure.v1.TransferEvent.ReasonR\x06reason\x12\x14\n" +
@@ -4588,7 +4627,7 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\aOutcome\x12\x0f\n" +
 	"\vUNSPECIFIED\x10\x00\x12\v\n" +
 	"\aDEPOSED\x10\x01\x12\x0f\n" +
-	"\vNOT_CURRENT\x10\x02\"\xfa\x04\n" +
+	"\vNOT_CURRENT\x10\x02\"\x9f\x05\n" +
 	"\x0eElectionPolicy\x12\x19\n" +
 	"\bsettle_s\x18\x01 \x01(\x03R\asettleS\x12 \n" +
 	"\flock_delay_s\x18\x02 \x01(\x03R\n" +
@@ -4602,7 +4641,9 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\rhistory_terms\x18\x06 \x01(\x03R\fhistoryTerms\x12d\n" +
 	"\x0frequired_labels\x18\a \x03(\v2;.tenure.client.tenure.v1.ElectionPolicy.RequiredLabelsEntryR\x0erequiredLabels\x12\x1b\n" +
 	"\x06quorum\x18\b \x01(\x03H\x00R\x06quorum\x88\x01\x01\x12L\n" +
-	"\breplicas\x18\t \x01(\v20.tenure.client.tenure.v1.ElectionPolicy.ReplicasR\breplicas\x1aA\n" +
+	"\breplicas\x18\t \x01(\v20.tenure.client.tenure.v1.ElectionPolicy.ReplicasR\breplicas\x12#\n" +
+	"\rquorum_chosen\x18\n" +
+	" \x01(\bR\fquorumChosen\x1aA\n" +
 	"\x13RequiredLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a\x1c\n" +
@@ -4810,6 +4851,7 @@ func file_tenure_v1_election_proto_init() {
 		(*CampaignEvent_Progress_)(nil),
 	}
 	file_tenure_v1_election_proto_msgTypes[8].OneofWrappers = []any{}
+	file_tenure_v1_election_proto_msgTypes[16].OneofWrappers = []any{}
 	file_tenure_v1_election_proto_msgTypes[22].OneofWrappers = []any{
 		(*ElectionEvent_Started)(nil),
 		(*ElectionEvent_Ended)(nil),

@@ -21,16 +21,18 @@ final class FinalRankTest extends ClientTestBase {
   private final AtomicLong position = new AtomicLong(1);
   private final AtomicInteger readings = new AtomicInteger();
   private final List<Long> epochs = new CopyOnWriteArrayList<>();
-  private final Election replica = db.election(name).finalRank(this::readFinal).rank(this::read);
+  private final Election unnamed = db.election(name).finalRank(this::readFinal).rank(this::read);
+  private final Election replica = unnamed.id("a");
 
   @BeforeEach
   void setQuorum() {
-    post("/v1/elections/policy", Json.of("name", name).with("set", Json.of("quorum", 2)));
+    Json replicas = Json.of("ids", List.of("a", "b", "c"));
+    post("/v1/elections/policy", Json.of("name", name).with("set", Json.of("replicas", replicas)));
   }
 
   @Test
   void greatestFinalRankWinsEachVacancy() {
-    LeaderLatch first = start(db.election(name).rank(() -> OptionalLong.of(9)));
+    LeaderLatch first = start(db.election(name).id("b").rank(() -> OptionalLong.of(9)));
     LeaderLatch second =
         start(
             replica.finalRank(
@@ -40,7 +42,7 @@ final class FinalRankTest extends ClientTestBase {
                 }));
     eventually(first::isLeader);
 
-    start(db.election(name).priority(1).rank(() -> OptionalLong.of(5)));
+    start(db.election(name).id("c").priority(1).rank(() -> OptionalLong.of(5)));
     first.close();
     eventually(second::isLeader);
     assertEquals(List.of(0L, 1L), epochs);
@@ -109,10 +111,8 @@ final class FinalRankTest extends ClientTestBase {
   @Test
   void candidateWithoutAnIdIsToldThatItNeedsOne() {
     List<String> warnings = fixtures.warningsAbout(name);
-    Json replicas = Json.of("ids", List.of("a", "b", "c"));
-    post("/v1/elections/policy", Json.of("name", name).with("set", Json.of("replicas", replicas)));
 
-    start(replica);
+    start(unnamed);
     eventually(() -> warnings.toString().contains("not in the list of replicas"));
     assertTrue(warnings.get(0).contains("count twice for the quorum"));
   }
