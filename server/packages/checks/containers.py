@@ -143,7 +143,8 @@ def check_fragments() -> None:
 
     docker(f"tag tenure {CI_IMAGE}")
     # Compose has another name for the `env` of GitHub Actions.
-    files = [file.replace(" env:", " environment:") for file in re.findall(r"```yaml\n(.*?)```", PAGE, re.DOTALL)]
+    blocks = re.findall(r"```yaml\n(.*?)```", PAGE, re.DOTALL)
+    files = [block.replace(" env:", " environment:") for block in blocks]
     for diff in re.findall(r"```diff\n(.*?)```", PAGE, re.DOTALL):
         files.append("\n".join(line[1:] for line in diff.splitlines() if not line.startswith("-")))
 

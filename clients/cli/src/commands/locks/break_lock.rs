@@ -15,8 +15,7 @@ use crate::output::print_line;
 const EXAMPLES: &str = "\
 Revokes only the grant with this fencing token, so a newer holder is never revoked by accident.
 `tenure show NAME` prints the token. The holder is notified, and its guarded writes fail. The next
-holder waits for the revoked holder to stop, for at most one session TTL. There is no such wait if
-the revoked holder called the API directly, without an acquisition ID. If the holder is known to be
+holder waits for the revoked holder to stop, for at most one session TTL. If the holder is known to be
 dead, pass --skip-delay, which also works in a second call.
 
 With the token of a term, it deposes the leader of an election in the same way.
