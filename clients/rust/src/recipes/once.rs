@@ -267,7 +267,8 @@ impl Once {
     async fn check(&self, trigger: &JobTrigger) -> Result<CheckJobResponse, Error> {
         let request = CheckJobRequest { name: self.lock.name().to_owned(), trigger: Some(trigger.clone()) };
         let send = |channel, request| async move { jobs(channel).check(request).await };
-        self.lock.client().call(Retry::Stateless, request, send).await
+        let response = self.lock.client().call(Retry::Stateless, request, send).await;
+        response.map_err(|error| record::explain_denial(error, self.lock.name()))
     }
 
     /// Polls until another run rules out the slot, so that this caller need not wait for the end of that

@@ -2,12 +2,12 @@
 
 use tenure_grpc::tenure_v1::jobs_server::Jobs;
 use tenure_proto::etcdserverpb::ResponseHeader;
-use tenure_proto::internal::{Author, Claims};
+use tenure_proto::internal::Author;
 use tenure_proto::tenure::v1::job_run::State;
 use tenure_proto::tenure::v1::*;
 use tenure_recipes::job::{self, Latest, RunState, Runner, Slot, Start};
-use tenure_recipes::{Root, check, lock};
-use tonic::{Code, Request, Response, Status};
+use tenure_recipes::{Root, lock};
+use tonic::{Request, Response, Status};
 
 use crate::api::claims;
 use crate::api::header::Headers;
@@ -15,7 +15,6 @@ use crate::api::pipeline::authentication;
 use crate::api::reason;
 use crate::api::store::ClientStore;
 use crate::node::LocalStore;
-use crate::retry;
 
 /// The longest period, as on the command line. A longer one is probably given in milliseconds.
 const PERIOD_MAX_S: i64 = 366 * 86_400;
@@ -99,7 +98,7 @@ impl JobsService {
     }
 
     async fn read(&self, author: &Author, name: &str) -> Result<Option<Latest>, Status> {
-        let store = self.open(author, name, claims::to_read_job(name)).await?;
+        let store = self.store.open(author, claims::to_read_job(name)).await?;
         claims::confirmed(&store, job::inspect(&store, &self.root, name).await).await
     }
 
@@ -107,27 +106,11 @@ impl JobsService {
     /// store that writes as the caller.
     async fn store_for_holder(&self, author: &Author, name: &str, token: i64) -> Result<LocalStore, Status> {
         let claims = claims::to_run_job(name);
-        let store = self.open(author, name, claims.clone()).await?;
+        let store = self.store.open(author, claims.clone()).await?;
         let holder = lock::holder(&store, &self.root, name, token).await.map_err(reason::from_error)?;
 
         let claims = claims::with_session(claims, holder.map_or(0, |owner| owner.session));
         self.store.open(author, claims).await
-    }
-
-    /// Adds the key to a permission error, because the permission for a lock does not cover it.
-    async fn open(&self, author: &Author, name: &str, claims: Claims) -> Result<LocalStore, Status> {
-        self.store.open(author, claims).await.map_err(|status| {
-            if status.code() != Code::PermissionDenied || check::name("job", name).is_err() {
-                return status;
-            }
-            let text = format!(
-                "{}: the job needs permission for the key {} and for its lock; grant both with `tenure grant \
-                 USER job NAME`",
-                status.message(),
-                job::Record::key(name)
-            );
-            retry::restate(&status, status.code(), &text, None)
-        })
     }
 
     fn header(&self) -> Option<ResponseHeader> {

@@ -82,6 +82,17 @@ impl Run {
     }
 }
 
+/// Adds the key to a permission error, because the permission for a lock does not cover it.
+pub(super) fn explain_denial(error: Error, name: &str) -> Error {
+    let Error::Refused { code: code @ Code::PermissionDenied, reason, text } = error else { return error };
+    let text = format!(
+        "{text}: the job needs permission for the key {} and for its lock; grant both with `tenure grant USER \
+         job NAME`",
+        Run::key(name)
+    );
+    Error::Refused { code, reason, text }
+}
+
 impl From<JobRun> for Run {
     fn from(run: JobRun) -> Run {
         let state = match run.state() {

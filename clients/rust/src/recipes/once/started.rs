@@ -6,7 +6,7 @@ use std::time::Duration;
 use tenure_proto::tenure::v1::{FinishJobRequest, JobTrigger, StartJobRequest};
 
 use super::Start;
-use super::record::Run;
+use super::record::{Run, explain_denial};
 use crate::api::stubs::jobs;
 use crate::connection::backoff::Backoff;
 use crate::connection::client::Retry;
@@ -60,7 +60,7 @@ impl Started {
                 Err(error) => Err(error),
             },
             Ok(response) => Ok(super::skip(response.run, &response.warning)),
-            Err(error) => Err(error),
+            Err(error) => Err(explain_denial(error, locked.name())),
         };
 
         drop(running);
