@@ -354,7 +354,7 @@ PAGES = {
         {
             "pip install ./clients": Install(before="python3 -m venv venv"),
             "requests.post": Program("posts: 1", template=PYTHON_WITH_REQUESTS),
-            "on_handover": Program(
+            "serve_until": Program(
                 "the leader is n2",
                 template=PYTHON_HANDOVER,
                 trigger="target/debug/tenure transfer db/main --to n2 || true",

@@ -258,7 +258,10 @@ test("a function that is too slow for the settling period warns once", async (t)
 
 test("the greatest final rank wins each vacancy", async (t) => {
   const election = connect(t).election(unique());
-  await post("/v1/elections/policy", { name: election.name, set: { replicas: { ids: ["steady", "growing"] } } });
+  await post("/v1/elections/policy", {
+    name: election.name,
+    set: { replicas: { ids: ["steady", "growing"] } },
+  });
   const leaders: string[] = [];
   let position = 0n;
   const finalRank = (endedEpoch: bigint): bigint => (position = 10n * endedEpoch);

@@ -174,7 +174,7 @@ def test_candidate_without_an_id_is_told_that_it_needs_one(
     db: Client, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     post("/v1/elections/policy", name=name, set={"replicas": {"ids": ["a", "b", "c"]}})
-    Replica(1).stand(db, name)
+    background(db.election(name).lead(rank=lambda: 1, final_rank=lambda _: 1).stand)
 
     eventually(lambda: "not in the list of replicas" in caplog.text)
     assert "count twice for the quorum" in caplog.text

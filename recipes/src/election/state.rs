@@ -284,7 +284,7 @@ impl State {
     pub(super) fn settle_s(&self) -> i64 {
         let has_live_ranks = self.candidates.iter().any(|candidate| candidate.value.live_rank);
         match self.policy.settle_s {
-            0 if has_live_ranks && !self.policy.has_quorum() => LIVE_SETTLE_S,
+            0 if has_live_ranks && self.candidates.len() > 1 && !self.policy.has_quorum() => LIVE_SETTLE_S,
             settle_s => settle_s,
         }
     }

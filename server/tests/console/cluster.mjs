@@ -24,6 +24,9 @@ export const put = (key, value, lease) => call("/v3/kv/put", { key: base64(key),
 /** Opens a session that outlasts the test, and returns its id. */
 export const openSession = async (labels) => (await call("/v1/sessions/open", { ttl: "3600", labels })).session.id;
 
+/** Ends a session without waiting for its owner, as after its TTL. */
+export const expire = (session) => call("/v1/sessions/kill", { session, skip_delay: true });
+
 /** Registers an instance that outlasts the test. `more` has further fields of the registration. */
 export function register(service, id, { health = "PASSING", note, ...more } = {}) {
   const registration = { service, id, incarnation: 1, ttl_s: 3600, ...more };

@@ -1,6 +1,6 @@
 /** Builds an incident: 50 instances on 8 hosts, of which `node-3` dies. */
 
-import { call, openSession, register, stand } from "./cluster.mjs";
+import { call, expire, openSession, register, stand } from "./cluster.mjs";
 
 /** Registers the fleet, and returns a function that kills the host. `thumbnails` runs only there. */
 export async function addFleet() {
@@ -16,7 +16,7 @@ export async function addFleet() {
     if (number === 3) doomed.push(session, await stand("compactor", "node-3", { labels }));
     if (number === 5) await stand("planner", "node-5", { labels });
   }
-  return () => Promise.all(doomed.map((ID) => call("/v3/lease/revoke", { ID })));
+  return () => Promise.all(doomed.map(expire));
 }
 
 /** Starts the mass-loss protection of `feed`: three of its four instances go silent. */
@@ -25,5 +25,5 @@ export async function addProtectedService() {
   await call("/v1/registry/set-policy", { service: "feed", policy: { max_loss_percent: 40 } });
   await register("feed", "feed-0");
   for (const number of [1, 2, 3]) await register("feed", `feed-${number}`, { session });
-  await call("/v3/lease/revoke", { ID: session });
+  await expire(session);
 }

@@ -7,7 +7,7 @@
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { launch, newPage } from "./browser.mjs";
-import { call, fault, members, openSession, put, register, stand } from "./cluster.mjs";
+import { call, expire, fault, members, openSession, put, register, stand } from "./cluster.mjs";
 import { addFleet, addProtectedService } from "./incident.mjs";
 
 const { CONSOLE_PICTURES } = process.env;
@@ -98,7 +98,7 @@ async function failOver() {
   await stand("scheduler", "cron-2");
 
   await work(20);
-  await call("/v3/lease/revoke", { ID: sessions[0] });
+  await expire(sessions[0]);
   await work(25);
   const { term } = await call("/v1/elections/leader", { name });
   await call("/v1/elections/resign", { name, token: term.token, stand_again: true, note: "planned restart" });
@@ -127,7 +127,7 @@ await takePictures(browser, { election: "elections/db%2Fmain" });
 await addServices();
 await addLocksAndKeys();
 await work(20);
-await call("/v3/lease/revoke", { ID: indexer });
+await expire(indexer);
 await killHost();
 await addProtectedService();
 

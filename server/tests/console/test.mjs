@@ -13,7 +13,7 @@ import { createServer } from "node:net";
 import { after, before, test } from "node:test";
 
 import { launch, newPage } from "./browser.mjs";
-import { base64, call, callAt, fault, members, openSession, put, register, stand } from "./cluster.mjs";
+import { base64, call, callAt, expire, fault, members, openSession, put, register, stand } from "./cluster.mjs";
 import { addFleet, addProtectedService } from "./incident.mjs";
 
 const { TENURE_ENDPOINTS = "", TENURE = "tenure", CONSOLE_TOOLS } = process.env;
@@ -194,7 +194,7 @@ test("a job's latest run is shown and found, also while its lock is free", async
   await appears("running");
   const { holders } = await call("/v1/locks/inspect", { name: "cron/long" });
   running.kill("SIGKILL");
-  await call("/v3/lease/revoke", { ID: holders[0].session_id });
+  await expire(holders[0].session_id);
   await appears("interrupted: result unknown");
 
   await open("jobs/cron%2Fstopped");
@@ -214,7 +214,7 @@ test("the overview lists degraded services and leaderless elections", async () =
   await register("accounts", "accounts-1");
   await register("accounts", "accounts-2");
   await call("/v1/registry/set-instance", { service: "accounts", id: "accounts-2", maintenance: true });
-  await call("/v3/lease/revoke", { ID: await stand("indexer", "only") });
+  await expire(await stand("indexer", "only"));
 
   await open("");
   await appears("orders is degraded: 1 of 10 instances can receive traffic.");
@@ -263,7 +263,7 @@ test("a lock, its job and a service have timelines with reasons", async () => {
       await call("/v1/jobs/start", { name: "export", token, host, trigger: { slot: 60 } });
       await call("/v1/jobs/finish", { name: "export", token, error: "<b>disk full</b>" });
     }
-    await call("/v3/lease/revoke", { ID: session });
+    await expire(session);
   }
   await call("/v3/kv/deleterange", { key: base64("once/export") });
   await open("locks/export");
@@ -286,7 +286,7 @@ test("a failover has times and a timeline", async () => {
   await stand("cache", "second");
   await open("elections/cache");
   await appears("first is the leader of cache.");
-  await call("/v3/lease/revoke", { ID: first });
+  await expire(first);
   await appears("second is the leader of cache.");
 
   await page.locator(".timeline").getByText("second").waitFor();
@@ -326,7 +326,7 @@ test("an election shows missing reports, a starting leader and a failed term", a
   await examine("failed term");
 
   // Later tests count the problems.
-  for (const ID of Object.values(sessions)) await call("/v3/lease/revoke", { ID });
+  for (const session of Object.values(sessions)) await expire(session);
   assert.ok((await call("/v1/elections/delete", { name })).deleted);
 });
 

@@ -69,7 +69,7 @@ def harmless_events(stage: Stage) -> dict[str, str]:
     rebooted = [service for service in SERVICES if "host-4" in hosts_of(service)]
     for service in rebooted:
         stage.call("/v1/registry/set-instance", service=service, id="host-4", drain={})
-    stage.call("/v3/lease/revoke", ID=sessions["host-4"])
+    stage.expire(sessions["host-4"])
     stage.expect()
     sessions["host-4"] = stage.open_session()
     for service in rebooted:
@@ -96,10 +96,10 @@ def failing_instances(stage: Stage, sessions: dict[str, str]) -> None:
         for host in hosts:
             session = stage.open_session()
             stage.register(service, host, session)
-            stage.call("/v3/lease/revoke", ID=session)
+            stage.expire(session)
 
     # A host loses power and returns.
-    stage.call("/v3/lease/revoke", ID=sessions["host-1"])
+    stage.expire(sessions["host-1"])
     stage.expect("host-down host-1")
     affected = {service for service in SERVICES if "host-1" in hosts_of(service)}
     assert set(stage.console()["services"]) == affected
@@ -151,7 +151,7 @@ def services_and_elections(stage: Stage) -> None:
     stage.tenure("policy service scarce --min-available 2")
     stage.call("/v1/registry/set-host-drain", host="good", service="cart")
     stage.call("/v1/elections/stand", name="primary", candidate_id="a", session_id=doomed)
-    stage.call("/v3/lease/revoke", ID=doomed)
+    stage.expire(doomed)
     stage.tenure("register crashed --host 127.0.0.1 --port 1 -- false", 1)
 
     # These end on purpose.
@@ -230,7 +230,7 @@ def passing_time(stage: Stage) -> None:
     jobs = ("job-failed failing", "job-overdue forgotten", "job-late nightly")
     stage.expect("lock-long-wait schema", "quota-filling", "disk-filling", "low-space", *jobs)
 
-    stage.call("/v3/lease/revoke", ID=sessions[0])
+    stage.expire(sessions[0])
     stage.tenure("lock failing --slot 1700000000 --retry -- true")
     stage.tenure("retire job forgotten")
     stage.tenure("retire job nightly")
@@ -295,7 +295,7 @@ def broken_link(stage: Stage) -> None:
 
 def rollback_and_upgrade(stage: Stage, earlier: Path) -> None:
     # Version 0.4.0 would take the standby for a problem.
-    stage.call("/v3/lease/revoke", ID=harmless_events(stage)["standby"])
+    stage.expire(harmless_events(stage)["standby"])
     for name in ("a", "b", "c"):
         stage.register("trio", name)
     stage.register("trio", "c", health="CRITICAL")

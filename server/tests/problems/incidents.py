@@ -79,7 +79,7 @@ def crashing_leaders(stage: Stage) -> Iterator[list[str]]:
         sessions.append(session := stage.open_session())
         stage.call("/v1/elections/stand", name="primary", candidate_id=session, session_id=session)
         if len(sessions) > 1:
-            stage.call("/v3/lease/revoke", ID=sessions.pop(0))
+            stage.expire(sessions.pop(0))
 
     with repeating(replace_leader):
         yield ["primary has the problem election-unstable"]
@@ -93,7 +93,7 @@ def dead_host(stage: Stage) -> Iterator[list[str]]:
         stage.call("/v1/elections/stand", name="primary", candidate_id="a", session_id=session)
         return session
 
-    stage.call("/v3/lease/revoke", ID=boot())
+    stage.expire(boot())
     yield ["host-1 has the problem host-down", "app-24 has the problem service-down"]
     boot()
 

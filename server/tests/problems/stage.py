@@ -204,6 +204,10 @@ class Stage:
     def open_session(self) -> str:
         return str(self.call("/v1/sessions/open", ttl=3_600)["session"]["id"])
 
+    def expire(self, session: str) -> None:
+        """End a session without waiting for its owner, as after its TTL."""
+        self.call("/v1/sessions/kill", session=session, skip_delay=True)
+
     def register(self, service: str, host: str, session: str = "0", health: str = "PASSING") -> None:
         """Register an instance, or change its health."""
         instance = {"service": service, "id": host, "incarnation": 1 + self.stops[service, host]}

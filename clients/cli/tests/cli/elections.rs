@@ -155,6 +155,14 @@ fn listed_replicas_alone_count_and_their_shortage_is_a_problem() {
 }
 
 #[test]
+fn retiring_an_election_warns_that_its_replicas_go() {
+    let member = Single::start(&[]);
+    member.ok("policy election db --replicas a,b,c");
+    let retired = member.run("retire election db");
+    assert!(String::from_utf8_lossy(&retired.stderr).contains("replicas are gone"), "{retired:?}");
+}
+
+#[test]
 fn survivor_leads_once_the_loss_is_accepted() {
     let member = Single::start(&[]);
     assert!(member.err("policy election db --quorum 2").1.contains("needs the list of its replicas"));

@@ -81,8 +81,7 @@ fn quorum_stays_until_a_policy_names_another() {
     fixture.set_policy(ElectionPolicy { quorum: Some(1), ..Default::default() });
     assert_eq!(fixture.current_leader(), Some((2, "c".into())));
     fixture.set_policy(ElectionPolicy { quorum: Some(0), ..Default::default() });
-    fixture.resign(fixture.token());
-    assert_eq!(fixture.leader().pause(), Pause::Settle);
+    assert_eq!(fixture.resign(fixture.token()).next.unwrap().epoch, 3);
 }
 
 #[test]

@@ -3,12 +3,14 @@
 use clap::{Args, ValueEnum};
 use tenure_client::proto::tenure::v1::retire_request::Subject;
 use tenure_client::proto::tenure::v1::retire_response::Outcome;
-use tenure_client::proto::tenure::v1::{DeleteElectionRequest, ListElectionsRequest, RetireRequest};
+use tenure_client::proto::tenure::v1::{
+    DeleteElectionRequest, ElectionPolicyRequest, ListElectionsRequest, RetireRequest,
+};
 use tenure_client::{Client, Error};
 
 use crate::connection::Endpoints;
 use crate::failure::Failure;
-use crate::output::{escape, print_line};
+use crate::output::{escape, print_line, warn};
 
 const EXAMPLES: &str = "\
 Ends the problems and alerts of NAME, and refuses if it is still in use. The name can be used again.
@@ -59,9 +61,6 @@ impl Retire {
 
         let subject = format!("{kind} {}", escape(&self.name));
         match outcome? {
-            Outcome::Retired if matches!(self.kind, Kind::Election) => {
-                print_line(&format!("retired {subject}, with its policy and any list of replicas"))
-            }
             Outcome::Retired => print_line(&format!("retired {subject}")),
             // Not an error, so that scripts can repeat the subcommand.
             Outcome::NotFound => print_line(&format!("nothing to retire: there is no {subject}")),
@@ -79,8 +78,13 @@ async fn retire(client: &Client, subject: Subject) -> Result<Outcome, Error> {
 async fn retire_election(client: &Client, name: String) -> Result<Outcome, Error> {
     let first = ListElectionsRequest { prefix: name.clone(), limit: 1, ..ListElectionsRequest::default() };
     let exists = client.admin().list_elections(first).await?.elections.iter().any(|found| found.name == name);
+    let policy =
+        client.admin().election_policy(ElectionPolicyRequest { name: name.clone(), set: None }).await?.policy;
 
     let response = client.admin().delete_election(DeleteElectionRequest { name }).await?;
+    if response.deleted && policy.is_some_and(|policy| policy.quorum() > 0) {
+        warn("its quorum and replicas are gone; set them again before a candidate stands, or it leads alone");
+    }
     Ok(match (response.deleted, exists) {
         (false, _) => Outcome::InUse,
         (true, true) => Outcome::Retired,

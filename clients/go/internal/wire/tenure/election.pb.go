@@ -3235,7 +3235,8 @@ func (x *DeposeResponse) GetMaxWaitS() int64 {
 type ElectionPolicy struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Settling period: after a vacancy, time to wait for better candidates, counted from the first
-	// candidate. 0 to 3,600 seconds; 0: 2 if a candidate has `live_rank` and there is no quorum.
+	// candidate. 0 to 3,600 seconds; 0: 2 if one of several candidates has `live_rank` and there is
+	// no quorum.
 	SettleS int64 `protobuf:"varint,1,opt,name=settle_s,json=settleS,proto3" json:"settle_s,omitempty"`
 	// Lock delay: time without a leader after one was lost, that is, did not resign. 0 to 3,600
 	// seconds.
