@@ -129,7 +129,7 @@ test("every page renders without errors", async () => {
     "services/web": "2 of 3 instances receive traffic.",
     "services/web?instance=web-3": "no database",
     "search/web": "4 matches.",
-    sessions: "sleep 600",
+    sessions: "sleep",
     keys: "config/",
     "keys/config%2F": "colour",
     "keys/config%2Fcolour": '"door": "blue"',
@@ -286,7 +286,10 @@ test("a failover has times and a timeline", async () => {
   await stand("cache", "second");
   await open("elections/cache");
   await appears("first is the leader of cache.");
-  await expire(first);
+  // With an acknowledgement instead of `skip_delay`, the lock delay applies.
+  const { term } = await call("/v1/elections/leader", { name: "cache" });
+  await call("/v1/sessions/kill", { session: first });
+  await call("/v1/elections/resign", { name: "cache", token: term.token });
   await appears("second is the leader of cache.");
 
   await page.locator(".timeline").getByText("second").waitFor();

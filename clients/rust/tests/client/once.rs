@@ -167,11 +167,11 @@ async fn outage_during_the_first_read_neither_fails_nor_repeats_the_job() {
     let options = Options { request_timeout: timeout, attempt_timeout: timeout, ..Options::default() };
     let client = Client::with_options(&proxy.endpoint, options).unwrap();
 
-    proxy.set(Mode::LoseReplyTo("once/job"));
+    proxy.set(Mode::LoseReplyTo("job"));
     assert_eq!(run(job_at(&client, "job", SLOT)).await, Ok(OnceOutcome::Ran(Ok(1))));
     assert_eq!(proxy.mode(), Mode::Pass, "the response was not lost");
 
-    proxy.set(Mode::LoseReplyTo("once/job"));
+    proxy.set(Mode::LoseReplyTo("job"));
     assert!(matches!(run(job_at(&client, "job", SLOT)).await, Ok(OnceOutcome::Skipped(_))));
     assert_eq!(proxy.mode(), Mode::Pass, "the response was not lost");
 }
