@@ -40,6 +40,7 @@ type Candidate struct {
 	// FinalRank needs LiveRank, and is called in its place when an election with a quorum has become vacant.
 	// It must stop following all terms up to endedEpoch, for good, and then return the rank. It has 60 s,
 	// never runs beside LiveRank, and may be called again for the same epoch. Without it, LiveRank serves.
+	// With it, the candidate is ineligible while the election has no quorum.
 	FinalRank func(ctx context.Context, endedEpoch int64) (int64, error) `json:"-"`
 	// Ineligible is set in the results of Candidates, and ignored by Lead and Run.
 	Ineligible bool
@@ -97,7 +98,7 @@ func (e *Election) Candidates(ctx context.Context) ([]Candidate, error) {
 //
 // The term is recorded as failed if lead panics, or returns an error before it is asked to stop or hand over.
 func (e *Election) Lead(ctx context.Context, candidate Candidate, lead func(context.Context, *Term) error) error {
-	term, err := e.win(ctx, candidate, e.newLiveRank(candidate), fromNow(e.wait))
+	term, err := e.win(ctx, candidate, e.newLiveRank(candidate), fromNow(e.wait), false)
 	if err != nil {
 		return err
 	}
@@ -105,7 +106,7 @@ func (e *Election) Lead(ctx context.Context, candidate Candidate, lead func(cont
 }
 
 // win waits for a term, which the caller must run. The rank is nil if it is fixed.
-func (e *Election) win(ctx context.Context, candidate Candidate, rank *liveRank, giveUp moment) (*Term, error) {
+func (e *Election) win(ctx context.Context, candidate Candidate, rank *liveRank, giveUp moment, standsAgain bool) (*Term, error) {
 	if candidate.FinalRank != nil && candidate.LiveRank == nil {
 		return nil, errors.New("a candidate with FinalRank also needs LiveRank")
 	}
@@ -137,7 +138,7 @@ func (e *Election) win(ctx context.Context, candidate Candidate, rank *liveRank,
 		request := &wire.CampaignRequest{
 			Name: e.name, SessionId: session.id, CandidateId: candidate.ID, AcquisitionId: a.id,
 			Priority: candidate.Priority, Rank: candidate.Rank, Value: candidate.Value,
-			Labels: withProcessLabels(candidate.Labels),
+			Labels: withProcessLabels(candidate.Labels), NeedsQuorum: candidate.FinalRank != nil, StandsAgain: standsAgain,
 		}
 		var elected *wire.CampaignEvent_Elected
 		if rank != nil {

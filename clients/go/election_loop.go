@@ -76,7 +76,7 @@ func (e *Election) winEventually(ctx context.Context, candidate Candidate, rank 
 	var loggedRefusal string
 	giveUp := fromNow(e.wait)
 	for ctx.Err() == nil {
-		term, err := e.win(ctx, candidate, rank, giveUp)
+		term, err := e.win(ctx, candidate, rank, giveUp, true)
 		if err == nil || errors.Is(err, ErrClosed) || e.client.isMisconfigured(err) || giveUp.until() == 0 {
 			return term, err
 		}

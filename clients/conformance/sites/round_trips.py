@@ -63,15 +63,6 @@ class Site:
                 end_input(holder)
                 return await started(waiter) - began
 
-    async def switchover(self) -> float:
-        async with self.start("elect", "main", "--id", "a", *WORK) as leader:
-            await started(leader)
-            async with self.start("elect", "main", "--id", "b", *WORK) as successor:
-                await asyncio.sleep(SETTLING)
-                began = time.monotonic()
-                async with self.start("transfer", "main", "--to", "b"):
-                    return await started(successor) - began
-
 
 def end_input(process: asyncio.subprocess.Process) -> None:
     assert process.stdin
@@ -109,7 +100,7 @@ async def measure(programs: Path, home: Path) -> None:
         await link.listen([near])
         for place, port in (("the leader's site", near), ("another site", link.ports[0])):
             site = Site(programs / "tenure", port, certificate)
-            for case in (site.handover, site.switchover, site.whole_lock):
+            for case in (site.handover, site.whole_lock):
                 least = min([await case() for _ in range(ROUNDS)])
                 print(f"{case.__name__} at {place}: {least / ROUND_TRIP:.1f}", flush=True)
         link.close()

@@ -323,6 +323,8 @@ fn create_candidate_txn(keys: &Keys, state: &State, request: &CampaignRequest) -
         acquisition_id: request.acquisition_id,
         live_rank: request.live_rank,
         proclaims_when_ready: request.proclaims_when_ready,
+        needs_quorum: request.needs_quorum,
+        stands_again: request.stands_again,
         since_unix_ms: state.unix_ms,
         ..Candidate::default()
     };

@@ -1,7 +1,5 @@
 //! Read-only calls.
 
-use std::ops::Range;
-
 use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_proto::tenure::v1::election_leader_response::Pause;
 use tenure_proto::tenure::v1::election_term::End;
@@ -51,7 +49,7 @@ impl<P: Primitives> Elections<P> {
         }
         let reports = state.reports();
         if response.pause() == Pause::Quorum {
-            response.reports = reports.describe(state.last_leader());
+            response.reports = reports.describe();
         }
 
         if request.detail {
@@ -87,40 +85,39 @@ impl<P: Primitives> Elections<P> {
             None => (end_epoch, limit),
         };
 
-        // Epochs are consecutive; only the oldest may be missing.
-        let past_start = (past_end - past_limit).max(0);
-        let (past, more) = self.read_history_page(&keys, past_start..past_end, state.revision).await?;
+        let (past, more) = self.read_history_page(&keys, past_end, past_limit, state.revision).await?;
         let terms = running.into_iter().chain(past).collect();
         Ok(ElectionHistoryResponse { header: header(state.revision), terms, more })
     }
 
-    /// Reads the ended terms of `epochs` at `revision`, newest first. Also returns whether older
-    /// terms are recorded.
+    /// Reads up to `limit` ended terms before the epoch `end` at `revision`, newest first. Also returns
+    /// whether older terms are recorded.
     async fn read_history_page(
         &self,
         keys: &Keys,
-        epochs: Range<i64>,
+        end: i64,
+        limit: i64,
         revision: i64,
     ) -> Result<(Vec<ElectionTerm>, bool), Failure> {
-        let page = RangeRequest {
-            key: keys.past_term(epochs.start).into(),
-            range_end: keys.past_term(epochs.end).into(),
+        let range = |from, to| RangeRequest {
             revision,
-            ..RangeRequest::default()
+            ..ops::get_range((keys.past_term(from), keys.past_term(to)))
         };
-        let older = RangeRequest {
-            key: keys.past_term(0).into(),
-            range_end: keys.past_term(epochs.start).into(),
-            revision,
-            count_only: true,
-            ..RangeRequest::default()
-        };
-        let response = self.primitives.txn(ops::read([page, older])).await?;
+        let start = (end - limit).max(0);
+        let older = RangeRequest { count_only: true, ..range(0, start) };
+        let mut ranges =
+            ops::range_responses(self.primitives.txn(ops::read([range(start, end), older])).await?);
+        let mut kvs = ranges.next().unwrap_or_default().kvs;
+        let mut has_older = ranges.next().is_some_and(|older| older.count > 0);
 
-        let mut ranges = ops::range_responses(response);
-        let kvs = ranges.next().unwrap_or_default().kvs;
-        let terms = kvs.iter().rev().map(state::decode_past_term).collect::<Result<Vec<_>, _>>()?;
-        let has_older = ranges.next().is_some_and(|older| older.count > 0);
+        // Epochs are consecutive, unless an operator has skipped some.
+        let limit = usize::try_from(limit).unwrap_or(0);
+        if has_older && kvs.len() < limit {
+            kvs = self.primitives.range(range(0, end)).await?.kvs;
+            has_older = kvs.len() > limit;
+        }
+
+        let terms = kvs.iter().rev().take(limit).map(state::decode_past_term).collect::<Result<_, _>>()?;
         Ok((terms, has_older))
     }
 

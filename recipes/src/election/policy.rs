@@ -3,10 +3,11 @@
 use prost::Message;
 use tenure_proto::etcdserverpb::TxnRequest;
 use tenure_proto::tenure::v1::election_policy::{Preemption, Replicas};
-use tenure_proto::tenure::v1::{ElectionPolicy, ElectionPolicyRequest, ElectionPolicyResponse};
+use tenure_proto::tenure::v1::election_term::End;
+use tenure_proto::tenure::v1::{ElectionPolicy, ElectionPolicyRequest, ElectionPolicyResponse, ElectionTerm};
 
 use super::keys::Keys;
-use super::state::{Candidates, Policy};
+use super::state::{Candidates, State};
 use super::{Attempts, Elections, header, ops, validate};
 use crate::attempt::Attempt;
 use crate::primitives::{NO_LEASE, Primitives};
@@ -31,8 +32,9 @@ impl<P: Primitives> Elections<P> {
     /// Refuses a policy that makes a quorum unsafe. A stored one keeps working, and can be changed otherwise.
     pub async fn check_quorum(&self, name: &str, policy: &ElectionPolicy) -> Result<(), Error> {
         validate::name(name)?;
-        let current = self.read(&self.keys(name), Candidates::None).await?.policy;
-        let policy = completed(policy, &current)?;
+        let state = self.read(&self.keys(name), Candidates::None).await?;
+        let policy = completed(policy, &state)?;
+        let current = state.policy;
 
         let lacked_list = current.has_quorum() && current.eligibility.replicas.is_empty();
         let text = match policy.preemption() {
@@ -54,19 +56,23 @@ impl<P: Primitives> Elections<P> {
     async fn replace_policy(&self, name: &str, keys: &Keys, policy: &ElectionPolicy) -> Result<(), Error> {
         let mut attempts = Attempts::default();
         loop {
-            let current = self.read(keys, Candidates::None).await?.policy;
-            if !current.is_stored() {
+            let state = self.read(keys, Candidates::None).await?;
+            if !state.policy.is_stored() {
                 validate::new_name(name)?;
                 self.primitives.check_space(policy.encoded_len()).await?;
             }
 
-            let policy = completed(policy, &current)?;
-            validate::quorum_of_replicas(&policy)?;
-            let txn = TxnRequest {
-                compare: vec![ops::modified_at(keys.policy(), current.mod_revision)],
-                success: vec![ops::put(keys.policy(), &policy, NO_LEASE)],
+            let stored = completed(policy, &state)?;
+            validate::quorum_of_replicas(&stored)?;
+            let mut txn = TxnRequest {
+                compare: vec![ops::modified_at(keys.policy(), state.policy.mod_revision)],
+                success: vec![ops::put(keys.policy(), &stored, NO_LEASE)],
                 failure: Vec::new(),
             };
+            if policy.after_epoch > state.epoch() {
+                skip_epochs(keys, &state, policy.after_epoch, &mut txn)?;
+            }
+
             if let Attempt::Done(_) = attempts.record(keys, self.commit(txn).await)? {
                 return Ok(());
             }
@@ -74,16 +80,42 @@ impl<P: Primitives> Elections<P> {
     }
 }
 
+/// Makes `txn` replace the latest term with an ended one that has `epoch` and no leader. The history lacks
+/// it, so observers see a gap.
+fn skip_epochs(keys: &Keys, state: &State, epoch: i64, txn: &mut TxnRequest) -> Result<(), Refusal> {
+    if !state.is_free() {
+        let text = format!(
+            "cannot skip to epoch {epoch} while the leader of epoch {} may work; stop it first",
+            state.epoch()
+        );
+        return Err(Refusal::new(Reason::Invalid, text));
+    }
+
+    let term = ElectionTerm {
+        epoch,
+        end: End::Resigned.into(),
+        note: "epochs were skipped".to_owned(),
+        start_unix_ms: state.unix_ms,
+        end_unix_ms: state.unix_ms,
+        ..ElectionTerm::default()
+    };
+    let term_revision = state.last.as_ref().map_or(0, |last| last.mod_revision);
+    txn.compare.push(ops::modified_at(keys.latest_term(), term_revision));
+    txn.success.push(ops::put(keys.latest_term(), &term, NO_LEASE));
+    Ok(())
+}
+
 /// Returns the policy to store. What a request omits of the quorum and the replicas is kept, so that a
 /// client that does not know them cannot remove them.
-fn completed(requested: &ElectionPolicy, current: &Policy) -> Result<ElectionPolicy, Refusal> {
-    let current_ids = &current.eligibility.replicas;
+fn completed(requested: &ElectionPolicy, state: &State) -> Result<ElectionPolicy, Refusal> {
+    let current = &state.policy.eligibility;
+    let current_ids = &current.replicas;
     let ids = requested.replicas.as_ref().map_or(current_ids, |replicas| &replicas.ids).clone();
     let majority = |ids: &[String]| ids.len() as i64 / 2 + 1;
 
     // Version 0.7.0 does not store the choice.
     let was_majority = !current_ids.is_empty() && current.quorum == majority(current_ids);
-    let was_chosen = current.has_quorum() && (current.is_quorum_chosen || !was_majority);
+    let was_chosen = state.policy.has_quorum() && (state.policy.is_quorum_chosen || !was_majority);
     let is_listed = requested.replicas.is_some() && !ids.is_empty();
 
     let quorum = match requested.quorum {
@@ -102,7 +134,10 @@ fn completed(requested: &ElectionPolicy, current: &Policy) -> Result<ElectionPol
 
     // A client that sends back what it has read chooses nothing.
     let is_named = requested.quorum.is_some() && (requested.quorum_chosen || quorum != current.quorum);
+    let is_set_again = is_listed && (requested.replicas_cluster_id == 0 || ids != *current_ids);
     Ok(ElectionPolicy {
+        replicas_cluster_id: if is_set_again { state.cluster_id } else { current.replicas_cluster_id },
+        after_epoch: 0,
         quorum: Some(quorum).filter(|quorum| *quorum > 0),
         quorum_chosen: quorum > 0 && (was_chosen || is_named),
         replicas: (!ids.is_empty()).then_some(Replicas { ids }),

@@ -26,12 +26,14 @@ pub(crate) struct Reports<'a> {
     /// Eligible candidates without one.
     silent: Vec<&'a Candidate>,
     ineligible: Vec<&'a Candidate>,
+    last_leader: Option<&'a Candidate>,
+    is_list_outdated: bool,
 }
 
 impl<'a> Reports<'a> {
     pub fn new(
-        quorum: i64,
         vacancy: RankReport,
+        last_leader: Option<&'a Candidate>,
         candidates: impl Iterator<Item = &'a Candidate>,
         eligibility: &'a Eligibility,
     ) -> Reports<'a> {
@@ -40,7 +42,19 @@ impl<'a> Reports<'a> {
         let is_current = |report| report == vacancy || planted::is(Bug::OldReport);
         let (reported, silent) = eligible.into_iter().partition(|one| one.report.is_some_and(is_current));
 
-        Reports { quorum: usize::try_from(quorum).unwrap_or(0), eligibility, reported, silent, ineligible }
+        let quorum = usize::try_from(eligibility.quorum).unwrap_or(0);
+        let is_list_outdated = eligibility.may_be_outdated(last_leader, vacancy.cluster_id);
+        Reports { quorum, eligibility, reported, silent, ineligible, last_leader, is_list_outdated }
+    }
+
+    /// Returns a candidate that may have commits of a later list than the one that a recovery brought back.
+    pub fn unlisted_ahead(&self) -> Option<&'a Candidate> {
+        if !self.is_list_outdated {
+            return None;
+        }
+        let greatest = self.reported.iter().map(|one| one.rank).max();
+        let is_ahead = |one: &&Candidate| one.live_rank && greatest.is_none_or(|rank| one.rank > rank);
+        self.ineligible.iter().copied().filter(is_ahead).find(|one| !self.eligibility.accepts_id(&one.id))
     }
 
     /// Returns the first candidate with a report, once there are enough reports.
@@ -48,7 +62,7 @@ impl<'a> Reports<'a> {
         // A restarted replica stands twice until its former session has expired.
         let count =
             if planted::is(Bug::DoubleReport) { self.reported.len() } else { ids(&self.reported).len() };
-        self.reported.first().copied().filter(|_| count >= self.quorum)
+        self.reported.first().copied().filter(|_| count >= self.quorum && self.unlisted_ahead().is_none())
     }
 
     pub fn includes(&self, candidate: &Candidate) -> bool {
@@ -66,8 +80,9 @@ impl<'a> Reports<'a> {
         ids(self.reported.iter().chain(&self.silent).chain(&leader)).len() >= self.quorum
     }
 
-    /// Says who has reported and who has not. `last_leader` is named if it no longer stands.
-    pub fn describe(&self, last_leader: Option<&Candidate>) -> String {
+    /// Says who has reported and who has not. The last leader is named if it no longer stands.
+    pub fn describe(&self) -> String {
+        let last_leader = self.last_leader;
         let reported = ids(&self.reported);
         let standing = self.standing();
         let (live, fixed): (Vec<&Candidate>, Vec<_>) = self.silent.iter().partition(|one| one.live_rank);
@@ -86,6 +101,11 @@ impl<'a> Reports<'a> {
         text.push_str(&none_from(&ids(&absent), "the last leader, not standing"));
         if standing.len() < self.quorum {
             text.push_str("; too few candidates stand");
+        }
+        if let Some(Candidate { id, .. }) = self.unlisted_ahead() {
+            text.push_str(&format!(
+                "; {id} is ahead, and the list is from before a recovery, so set it again"
+            ));
         }
         text
     }

@@ -188,6 +188,9 @@ pub(super) fn switch_over(state: &State, request: &TransferRequest) -> Verdict<T
     if !state.reports().is_attainable(term.leader.as_ref()) {
         return Verdict::Respond(TransferStatus::Rejected(Reason::TooFewReports));
     }
+    if let Some(reason) = objection(state, &target.value).filter(|_| !request.confirmed) {
+        return Verdict::Respond(TransferStatus::Rejected(reason));
+    }
 
     let deadline_s = if request.deadline_s == 0 { DEADLINE_S } else { request.deadline_s };
     let handover = Handover {
@@ -204,6 +207,19 @@ pub(super) fn switch_over(state: &State, request: &TransferRequest) -> Verdict<T
     Verdict::Apply(Box::new(request_handover(handover.clone())), TransferStatus::InProgress(handover))
 }
 
+/// Returns why a switchover to `target` might stop the leader for nothing.
+fn objection(state: &State, target: &Candidate) -> Option<Reason> {
+    let leader = state.last_leader();
+    if !state.reports().is_attainable(leader.filter(|leader| leader.stands_again)) {
+        return Some(Reason::QuorumNeedsLeader);
+    }
+
+    let mut rivals = state.candidates.iter().map(|stored| &stored.value).chain(leader);
+    let is_preferred =
+        |rival: &Candidate| rival.priority > target.priority && state.policy.is_eligible(rival);
+    (state.policy.preempts && rivals.any(is_preferred)).then_some(Reason::WouldBePreempted)
+}
+
 /// Decides an operator's request to end one vacancy without the quorum. A repeated request finds that its
 /// target leads.
 pub(super) fn accept_loss(state: &State, request: &TransferRequest) -> Verdict<TransferStatus> {
@@ -217,11 +233,7 @@ pub(super) fn accept_loss(state: &State, request: &TransferRequest) -> Verdict<T
         return reject(Reason::Superseded);
     }
 
-    // The former leader may still work until these have ended.
-    let is_delayed = [Timer::Revocation, Timer::DelayPending, Timer::Delay]
-        .into_iter()
-        .any(|timer| state.is_running(timer));
-    if state.has_leader || state.lost_term().is_some() || is_delayed || !state.policy.has_quorum() {
+    if !state.is_free() || !state.policy.has_quorum() {
         return reject(Reason::NoLoss);
     }
     if state.find_eligible(&request.to_candidate_id, request.to_session_id).is_none() {

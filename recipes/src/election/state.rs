@@ -25,6 +25,8 @@ pub(super) const HISTORY_TERMS: i64 = 1_000;
 pub(super) const DEADLINE_S: i64 = 30;
 /// Default settling period in seconds for live ranks, which are read twice per second in a vacancy.
 const LIVE_SETTLE_S: i64 = 2;
+/// Least settling period in seconds after a recovery, in which replicas outside an outdated list reconnect.
+const RECOVERY_SETTLE_S: i64 = 5;
 
 /// An election at one revision.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -91,8 +93,6 @@ impl SessionEnd {
 pub(super) struct Policy {
     /// Modification revision of the policy's key, or 0 if it has none.
     pub mod_revision: i64,
-    /// 0 if there is none.
-    pub quorum: i64,
     pub is_quorum_chosen: bool,
     pub settle_s: i64,
     pub lock_delay_s: i64,
@@ -234,6 +234,14 @@ impl State {
         self.timers.contains(&timer)
     }
 
+    /// Returns whether the election is vacant, and its former leader has certainly stopped.
+    pub(super) fn is_free(&self) -> bool {
+        let delays = [Timer::Revocation, Timer::DelayPending, Timer::Delay];
+        !self.has_leader
+            && self.lost_term().is_none()
+            && !delays.into_iter().any(|timer| self.is_running(timer))
+    }
+
     /// Returns the candidate's index in the order of election.
     pub(super) fn position(&self, id: &str, session: i64) -> Option<usize> {
         self.candidates
@@ -272,7 +280,7 @@ impl State {
     /// Returns who has reported a final rank after the latest term.
     pub(super) fn reports(&self) -> Reports<'_> {
         let candidates = self.candidates.iter().map(|stored| &stored.value);
-        Reports::new(self.policy.quorum, self.vacancy(), candidates, &self.policy.eligibility)
+        Reports::new(self.vacancy(), self.last_leader(), candidates, &self.policy.eligibility)
     }
 
     /// Returns whether the next quorum needs the leader to stand again, which a full store refuses.
@@ -284,6 +292,9 @@ impl State {
     pub(super) fn settle_s(&self) -> i64 {
         let has_live_ranks = self.candidates.iter().any(|candidate| candidate.value.live_rank);
         match self.policy.settle_s {
+            settle_s if self.policy.eligibility.may_be_outdated(self.last_leader(), self.cluster_id) => {
+                settle_s.max(RECOVERY_SETTLE_S)
+            }
             0 if has_live_ranks && self.candidates.len() > 1 && !self.policy.has_quorum() => LIVE_SETTLE_S,
             settle_s => settle_s,
         }
@@ -311,7 +322,6 @@ impl Policy {
 
         Policy {
             mod_revision,
-            quorum: policy.quorum(),
             is_quorum_chosen: policy.quorum_chosen,
             settle_s: policy.settle_s,
             lock_delay_s: policy.lock_delay_s,
@@ -326,7 +336,8 @@ impl Policy {
     /// Converts the policy to its API message.
     pub(super) fn to_message(&self) -> ElectionPolicy {
         let preemption = if self.preempts { Preemption::Graceful } else { Preemption::Never };
-        let Eligibility { required_labels, replicas: ids } = self.eligibility.clone();
+        let Eligibility { required_labels, replicas: ids, replicas_cluster_id, quorum } =
+            self.eligibility.clone();
         ElectionPolicy {
             settle_s: self.settle_s,
             lock_delay_s: self.lock_delay_s,
@@ -336,9 +347,12 @@ impl Policy {
             history_terms: self.history_terms,
             required_labels,
             // A client that sent the list back without a quorum would ask for a majority.
-            quorum: (self.has_quorum() || !ids.is_empty()).then_some(self.quorum),
+            quorum: (self.has_quorum() || !ids.is_empty()).then_some(quorum),
+            // Version 0.7.0 stores none. A client that sent 0 back would set the list again.
+            replicas_cluster_id: replicas_cluster_id.max((!ids.is_empty()).into()),
             replicas: (!ids.is_empty()).then_some(Replicas { ids }),
             quorum_chosen: false,
+            after_epoch: 0,
         }
     }
 
@@ -347,7 +361,7 @@ impl Policy {
     }
 
     pub(super) fn has_quorum(&self) -> bool {
-        self.quorum > 0
+        self.eligibility.quorum > 0
     }
 
     /// Returns whether the candidate is eligible.

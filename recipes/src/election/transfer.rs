@@ -9,7 +9,7 @@ use tenure_proto::tenure::v1::{EndedTransfer, Handover, TransferEvent, TransferR
 
 use super::campaign::changed_keys;
 use super::keys::{KeyRole, Keys};
-use super::rules::{self, TransferStatus};
+use super::rules::{self, TransferStatus, Verdict};
 use super::state;
 use super::validate;
 use super::{Elections, header, ops};
@@ -32,17 +32,34 @@ pub struct TransferProgress<P: Primitives> {
 }
 
 impl<P: Primitives> Elections<P> {
+    /// Returns the sessions of the candidates for which the request would stop the leader, and the revision
+    /// of the read. There are none if it would be rejected, or is a repetition.
+    pub async fn transfer_targets(&self, request: &TransferRequest) -> Result<(Vec<i64>, i64), Error> {
+        validate::transfer(request)?;
+        let state = self.read(&self.keys(&request.name), state::Candidates::All).await?;
+
+        let would_start = |to_session_id: &i64| {
+            let pinned = TransferRequest { to_session_id: *to_session_id, ..request.clone() };
+            [0, *to_session_id].contains(&request.to_session_id)
+                && matches!(rules::switch_over(&state, &pinned), Verdict::Apply(..))
+        };
+        // A restarted candidate stands twice until its former session has expired.
+        let named = state.candidates.iter().filter(|one| one.value.id == request.to_candidate_id);
+        let mut sessions: Vec<i64> = named.map(|one| one.value.session_id).filter(would_start).collect();
+        if request.accept_loss || !matches!(rules::switch_over(&state, request), Verdict::Apply(..)) {
+            sessions.clear();
+        }
+
+        if !sessions.is_empty() && state.quorum_needs_leader() {
+            self.primitives.check_space(0).await?;
+        }
+        Ok((sessions, state.revision))
+    }
+
     /// Starts a switchover, or follows the one with the same id.
     pub async fn transfer(&self, request: &TransferRequest) -> Result<TransferProgress<P>, Error> {
-        validate::transfer(request)?;
-
-        if let Err(full @ Failure::Exhausted(_)) = self.primitives.check_space(0).await {
-            let state = self.read(&self.keys(&request.name), state::Candidates::All).await?;
-            let is_other = state.last_leader().is_some_and(|leader| leader.id != request.to_candidate_id);
-            if is_other && state.handover.is_none() && state.quorum_needs_leader() {
-                return Err(full.into());
-            }
-        }
+        // This validates the request, and checks that the leader has space to stand again.
+        self.transfer_targets(request).await?;
 
         let mut progress = TransferProgress {
             elections: self.clone(),

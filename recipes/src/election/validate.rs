@@ -19,6 +19,7 @@ const REPLICAS_MAX: usize = 64;
 const PAUSE_S_MAX: i64 = 3_600;
 const TENURE_S_MAX: i64 = 86_400;
 const HISTORY_TERMS_MAX: i64 = 10_000;
+const SKIPPED_EPOCH_MAX: i64 = 1_000_000_000_000;
 
 pub(super) fn name(name: &str) -> Result<(), Refusal> {
     check::name("election", name)
@@ -99,6 +100,7 @@ pub(super) fn policy(policy: &ElectionPolicy) -> Result<(), Refusal> {
     check_range("min_tenure_s", policy.min_tenure_s, TENURE_S_MAX)?;
     check_range("preemption_grace_s", policy.preemption_grace_s, PAUSE_S_MAX)?;
     check_range("history_terms", policy.history_terms, HISTORY_TERMS_MAX)?;
+    check_range("after_epoch", policy.after_epoch, SKIPPED_EPOCH_MAX)?;
     check_range("quorum", policy.quorum(), CANDIDATES_MAX as i64)?;
     if let Some(replicas) = &policy.replicas {
         check_replicas(&replicas.ids)?;

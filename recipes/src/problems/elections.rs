@@ -24,8 +24,8 @@ const LIST_REPLICAS: &str =
 const RAISE_QUORUM: &str = "run `tenure policy election {} --quorum N` with a majority of the replicas";
 const STOP_UNLISTED: &str = "stop it, or list it by \"Add or remove a replica\" in docs/elect-a-primary.md; a \
     failover can lose the commits that it acknowledges";
-const PASS_EPOCHS: &str = "start or repair the missing candidates; if they have seen a later epoch, keep \
-    the quorum and follow \"When epochs go back\" in docs/elect-a-primary.md";
+const PASS_EPOCHS: &str = "start or repair the missing candidates; if they have seen a later epoch, run \
+    `tenure policy election {} --replicas ID,... --after-epoch N` with the greatest that any has seen";
 const REPAIR_REPLICAS: &str = "see `tenure why {}` and the candidates' logs; if their data is lost, follow \
     \"Lost replicas\" in docs/elect-a-primary.md";
 const STOP_DUPLICATE: &str = "unless it has just restarted, stop one of them; two databases with one ID can \
@@ -144,9 +144,9 @@ impl Election {
 
         let eligibility = Eligibility::of(&self.policy);
         let vacancy = RankReport { ended_epoch, cluster_id };
-        let reports = Reports::new(self.policy.quorum(), vacancy, self.candidates.iter(), &eligibility);
+        let reports = Reports::new(vacancy, self.last_leader(), self.candidates.iter(), &eligibility);
         if self.policy.quorum() > 0 && reports.winner().is_none() {
-            let predicate = format!("has no leader: {}", reports.describe(self.last_leader()));
+            let predicate = format!("has no leader: {}", reports.describe());
             // A leader that has handed over is about to stand again.
             let has_handed_over = self.term.as_ref().is_some_and(|term| term.end() == End::Transferred);
             let returning = self.last_leader().filter(|_| !has_failed);
@@ -154,6 +154,7 @@ impl Election {
             let has_eligible =
                 self.candidates.iter().any(|candidate| eligibility.reason(candidate).is_none());
             let remedy = match has_eligible {
+                _ if reports.unlisted_ahead().is_some() => LIST_REPLICAS,
                 _ if self.may_have_lost_epochs(cluster_id) => PASS_EPOCHS,
                 true => ACCEPT_LOSS,
                 false => REPAIR_REPLICAS,
@@ -161,6 +162,10 @@ impl Election {
             return (is_stuck || is_overdue).then(|| problem(&predicate).with_remedy(remedy));
         }
 
+        if self.candidates.iter().all(|candidate| eligibility.lacks_quorum_for(candidate)) {
+            let predicate = "has no leader, because its candidates give final ranks, but it has no quorum";
+            return Some(problem(predicate).with_remedy(LIST_REPLICAS));
+        }
         if self.candidates.iter().all(|candidate| eligibility.reason(candidate).is_some()) {
             return (is_overdue || !self.is_pausing)
                 .then(|| problem("has no leader, because no candidate can be elected"));
@@ -173,7 +178,8 @@ impl Election {
 
     /// Returns whether the election has had no term since it was created, retired or restored.
     fn may_have_lost_epochs(&self, cluster_id: u64) -> bool {
-        self.last_leader().is_none_or(|leader| leader.report.is_some_and(|one| one.cluster_id != cluster_id))
+        let report = self.last_leader().and_then(|leader| leader.report);
+        self.term.is_none() || report.is_some_and(|report| report.cluster_id != cluster_id)
     }
 
     /// Reports a vacancy that waits for a replica to return. The warning of a degraded election thus does
@@ -181,10 +187,10 @@ impl Election {
     fn shortage(&self, name: &str, cluster_id: u64) -> Option<Problem> {
         let vacancy = RankReport { ended_epoch: self.term.as_ref()?.epoch, cluster_id };
         let eligibility = Eligibility::of(&self.policy);
-        let reports = Reports::new(self.policy.quorum(), vacancy, self.candidates.iter(), &eligibility);
+        let reports = Reports::new(vacancy, self.last_leader(), self.candidates.iter(), &eligibility);
 
         (!self.candidates.is_empty() && !reports.is_attainable(None)).then(|| {
-            let predicate = format!("waits for missing replicas: {}", reports.describe(self.last_leader()));
+            let predicate = format!("waits for missing replicas: {}", reports.describe());
             Problem::new(Code::ElectionDegraded, name, predicate)
         })
     }
@@ -196,8 +202,7 @@ impl Election {
         let problem = |predicate: &str| Problem::new(Code::ElectionDegraded, name, predicate);
 
         let eligibility = Eligibility::of(&self.policy);
-        let reports =
-            Reports::new(self.policy.quorum(), RankReport::default(), self.candidates.iter(), &eligibility);
+        let reports = Reports::new(RankReport::default(), Some(leader), self.candidates.iter(), &eligibility);
         if let Some(shortage) = reports.describe_shortage(leader) {
             return Some(problem(&format!("cannot fail over: {shortage}")));
         }

@@ -381,6 +381,9 @@ const ABORTS = {
   TARGET_BEHIND: "Another candidate reported a greater final rank, and was elected instead.",
   TARGET_SILENT: "The candidate did not report its final rank before the deadline.",
   TOO_FEW_REPORTS: "Too few candidates stand or have reported a final rank for the quorum.",
+  TARGET_UNHEARD: "The candidate has not renewed its session, and may be dead.",
+  WOULD_BE_PREEMPTED: "A candidate with a greater priority would preempt it. No changes were made. To transfer anyway, run tenure transfer with --yes.",
+  QUORUM_NEEDS_LEADER: "The quorum needs the leader, which may not stand again. No changes were made. To transfer anyway, run tenure transfer with --yes.",
   NONE: "The transfer was aborted.",
 };
 
@@ -409,7 +412,7 @@ function transferring({ cluster, permissions }, name, candidate, { term, vacant,
         to_session_id: candidate.session_id,
         requested_by: cluster.user || "console",
       };
-      for await (const event of cluster.stream("/v1/elections/transfer", [request], AbortSignal.timeout(60_000))) {
+      for await (const event of cluster.stream("/v1/elections/transfer", [request], AbortSignal.timeout(180_000))) {
         if (event.phase === "COMMITTED" || event.phase === "FORCED") return `${candidate.id} is the leader of ${name}.`;
         if (event.phase === "ABORTED") throw new Error(said(ABORTS, event.reason ?? "NONE"));
       }

@@ -302,6 +302,11 @@ impl LocalStore {
         self.node.leases.next_id().0
     }
 
+    /// Returns the time of the member's monotonic clock.
+    pub fn now(&self) -> std::time::Duration {
+        std::time::Duration::from_millis(self.node.clock.now_ms())
+    }
+
     /// Returns the wall clock's time. No grant may depend on it.
     pub fn unix_ms(&self) -> i64 {
         i64::try_from(self.node.clock.unix_ms()).unwrap_or(i64::MAX)

@@ -364,8 +364,9 @@ async fn repeated_transfers_elect_only_the_target_without_vacancy() {
         let others: Vec<&str> = ["a", "b", "c"].into_iter().filter(|id| *id != leader).collect();
         let to = others[number * number / 3 % 2];
 
-        let mut events =
-            members.elections(0).transfer(transfer(&format!("t{number}"), to)).await.unwrap().into_inner();
+        // Waiting for the target's renewal would take a second each time.
+        let request = TransferRequest { skip_delay: true, ..transfer(&format!("t{number}"), to) };
+        let mut events = members.elections(0).transfer(request).await.unwrap().into_inner();
         let mut last = TransferEvent::default();
         while let Some(event) = tokio::time::timeout(TIMEOUT, events.message()).await.unwrap().unwrap() {
             last = event;
@@ -385,6 +386,39 @@ async fn repeated_transfers_elect_only_the_target_without_vacancy() {
         task.abort();
     }
     tasks.iter().for_each(JoinHandle::abort);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn transfer_succeeds_only_with_a_target_that_renews_its_session() {
+    let server = Server::start();
+    let members = Members::new(vec![server.endpoint()], 0);
+    let sessions = join_all((0..3).map(|_| members.open_session())).await;
+    let renewals: Vec<_> = sessions.iter().map(|session| members.spawn_renewal(*session)).collect();
+    // The candidate b has restarted, and its former session comes first.
+    renewals[1].abort();
+    for (id, session) in ["a", "b", "b"].into_iter().zip(&sessions) {
+        members.stand(id, *session).await;
+    }
+    let start = async |request| members.elections(0).transfer(request).await.unwrap().into_inner();
+    let next = async |events: &mut Streaming<TransferEvent>| loop {
+        let event = events.message().await.unwrap().unwrap();
+        if !matches!(event.phase(), Phase::Progress | Phase::Vacant) {
+            return event;
+        }
+    };
+
+    let mut to_dead = start(TransferRequest { to_session_id: sessions[1], ..transfer("dead", "b") }).await;
+    let mut to_live = start(transfer("live", "b")).await;
+    assert_eq!(next(&mut to_live).await.handover.unwrap().to_session_id, sessions[2]);
+    assert_eq!(next(&mut to_dead).await.reason(), Reason::TargetUnheard);
+
+    // The target dies while the leader stops.
+    renewals[2].abort();
+    let token = members.leader().await.term.unwrap().token;
+    let resignation = ElectionResignRequest { name: NAME.into(), token, ..Default::default() };
+    members.elections(0).resign(resignation).await.unwrap();
+    assert_eq!(next(&mut to_live).await.reason(), Reason::TargetUnheard);
+    renewals[0].abort();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -176,15 +176,30 @@ fn survivor_leads_once_the_loss_is_accepted() {
 }
 
 #[test]
-fn transfer_warns_if_the_quorum_needs_the_leader() {
+fn transfer_needs_a_confirmation_if_the_quorum_needs_the_leader() {
     let member = Single::start(&[]);
     member.ok("policy election db --replicas a,b,c");
     let _a = stand(&member, "a", &["--rank-command", "echo 2"]);
     let _b = stand(&member, "b", &["--rank-command", "echo 1"]);
     wait_for_leader(&member, "a");
 
-    let (code, stderr) = member.err("transfer db --to b --deadline 1s");
-    assert!(code == 1 && stderr.contains("nobody leads until a stands again"), "{code}: {stderr}");
+    let (code, stderr) = member.err("transfer db --to b");
+    assert!(code == 1 && stderr.contains("add --yes"), "{code}: {stderr}");
+    assert_eq!(election(&member)["vacant"], false);
+
+    let (_, stderr) = member.err("transfer db --to b --deadline 1s --yes");
+    assert!(!stderr.contains("add --yes"), "{stderr}");
+    until("the leader has stopped", || election(&member)["vacant"] == true);
+}
+
+#[test]
+fn next_term_follows_the_skipped_epochs() {
+    let member = Single::start(&[]);
+    member.ok("policy election db --replicas a --after-epoch 7");
+    let _a = stand(&member, "a", &["--rank-command", "echo 1"]);
+    wait_for_leader(&member, "a");
+    assert!(member.ok("show db").contains("led by a, epoch 8"));
+    assert!(member.err("policy election db --after-epoch 9").1.contains("stop it first"));
 }
 
 #[test]
@@ -263,7 +278,7 @@ async fn full_store_refuses_a_transfer_whose_quorum_needs_the_leader() {
     wait_for_leader(&member, "primary");
 
     member.client().maintenance.alarm(AlarmRequest { action: 1, member_id: 0, alarm: 1 }).await.unwrap();
-    let (code, stderr) = member.err("transfer db --to standby --deadline 2s");
+    let (code, stderr) = member.err("transfer db --to standby --deadline 2s --yes");
     assert!(code == 1 && stderr.contains("quota"), "{code}: {stderr}");
     assert_eq!(election(&member)["vacant"], false);
 }

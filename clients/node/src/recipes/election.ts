@@ -39,6 +39,7 @@ export interface CandidateOptions {
   /**
    * Needs a function as `rank`, and is called in its place when an election with a quorum has become vacant.
    * It has 60 s, never runs beside `rank`, and may be called again for the same epoch. Default: `rank` serves.
+   * With it, the candidate is ineligible while the election has no quorum.
    */
   finalRank?: FinalRankFunction;
   /** A policy can require labels of the leader. */
@@ -87,7 +88,8 @@ export class Election {
     validate.options(options, CANDIDATE_OPTIONS);
 
     throwIfStopped([this.#holder.cluster.closing]);
-    const campaign = new Campaign(this.#holder, this.#claim(value, options), stopsOf(options.signal), work);
+    const claim = this.#claim(value, options, true);
+    const campaign = new Campaign(this.#holder, claim, stopsOf(options.signal), work);
     await keepAlive(campaign.run()).catch((error: unknown) => {
       this.#holder.cluster.settings.warn(`no longer campaigning in ${this.name}`, error);
       throw error;
@@ -103,7 +105,7 @@ export class Election {
   ): Promise<Held> {
     validate.noCallback([options, ...extra], "run");
     validate.options(options, [...CANDIDATE_OPTIONS, "waitMs"]);
-    const claim = this.#claim(value, options);
+    const claim = this.#claim(value, options, false);
     const waitMs = validate.wait(options.waitMs);
 
     return keepAlive(
@@ -126,13 +128,14 @@ export class Election {
       : { id: term.leader.id, value: term.value ?? "", token: BigInt(term.token) };
   }
 
-  #claim(value: string, options: CandidateOptions): TermClaim {
+  #claim(value: string, options: CandidateOptions, standsAgain: boolean): TermClaim {
     const candidate = validate.text("id", options.id ?? `${IDENTITY.host}-${IDENTITY.pid}`, 1, 128);
     const fields = {
       name: this.name,
       value: validate.text("value", value, 0, Infinity),
       priority: validate.integer("priority", options.priority ?? 0, -(2 ** 31), 2 ** 31 - 1),
       labels: withIdentity(validate.labels(options.labels)),
+      stands_again: standsAgain,
     };
     const claim = { kind: "term", name: this.name, candidate } as const;
     // A null is refused, because it means "ineligible" as the result of a function.
@@ -149,6 +152,6 @@ export class Election {
       this.#holder.cluster.settings.warn(`the candidate in ${this.name} needs an id`, reason);
     }
     const liveRank = new LiveRank(this.#holder.cluster, this.name, candidate, read, readFinal);
-    return { ...claim, fields: { ...fields, live_rank: true }, liveRank };
+    return { ...claim, fields: { ...fields, live_rank: true, needs_quorum: !!readFinal }, liveRank };
   }
 }

@@ -305,6 +305,10 @@ class Election:
         """Return the waiting candidates, in the order in which they would be elected."""
         return run(self._election.candidates())
 
+    def replicas(self) -> list[str]:
+        """Return the IDs that `tenure policy election --replicas` has listed."""
+        return run(self._election.replicas())
+
     def lead(self, value: str = "", *, wait: Duration | None = None, **candidate: Any) -> Candidacy:
         """Stand for election. `with` waits until elected, and resigns at the end of its body.
 

@@ -167,12 +167,21 @@ impl Candidate {
     /// Sets the function that gives the final rank in an election with a quorum. It receives the epoch
     /// that has ended, must stop following all terms up to that one for good, and has 60 s. It is called
     /// again if the function of [`Candidate::rank_with`], which is required, then gives another rank.
+    /// The candidate is ineligible while the election has no quorum.
     pub fn final_rank_with<A, E>(mut self, function: impl Fn(i64) -> A + Send + Sync + 'static) -> Candidate
     where
         A: Future<Output = Result<Option<i64>, E>> + Send + 'static,
         E: Display,
     {
         self.final_rank = Some(FinalRank::new(function));
+        self.request.needs_quorum = true;
+        self
+    }
+
+    /// For `tenure elect`, whose one command gives both kinds of rank.
+    #[doc(hidden)]
+    pub fn also_without_quorum(mut self) -> Candidate {
+        self.request.needs_quorum = false;
         self
     }
 
@@ -268,13 +277,17 @@ impl Candidate {
         F: FnMut(Term) -> A,
         A: Future<Output = ()>,
     {
+        let mut returning = self.clone();
+        returning.request.stands_again = true;
+        let returning = &returning;
+
         let mut stop = pin!(stop);
         let mut backoff = Backoff::default();
         let mut pause = Duration::ZERO;
         loop {
             let campaign = async move {
                 self.pause(pause).await;
-                self.campaign_with_retries().await
+                returning.campaign_with_retries().await
             };
             let leadership = tokio::select! {
                 biased;

@@ -17,7 +17,7 @@ pub fn three_replicas() -> Fixture {
     fixture.store.start_wall_clock();
     fixture.set_policy(listing(&["a", "b", "c"]));
     for (id, session) in [("a", 1), ("b", 2), ("c", 3)] {
-        fixture.stand_as(CampaignRequest { live_rank: true, ..campaign(id, session) });
+        fixture.stand_as(CampaignRequest { live_rank: true, stands_again: true, ..campaign(id, session) });
     }
 
     fixture.report("a", 1, 0, 10);
@@ -66,6 +66,9 @@ fn report_ends_with_a_restore_or_an_ordinary_rank() {
         fixture.report("c", 3, 1, 15);
         assert_eq!(fixture.current_leader(), None);
         fixture.report("b", 2, 1, 10);
+        // After a restore, the election first settles.
+        fixture.advance(7, &SESSIONS);
+        fixture.reconcile();
         assert_eq!(fixture.current_leader(), Some((2, "c".into())));
     }
 }
@@ -266,6 +269,84 @@ fn accepted_loss_ends_one_vacancy() {
     fixture.report("c", 3, 2, 5);
     assert_eq!(accept("c", 1), (Phase::Aborted, Reason::Superseded, 0));
     assert_eq!(fixture.current_leader(), None);
+}
+
+#[test]
+fn candidate_that_needs_a_quorum_waits_for_one() {
+    let fixture = Fixture::with(SESSIONS);
+    let response = fixture.stand_as(CampaignRequest { needs_quorum: true, ..campaign("a", 1) });
+    assert!(response.ineligible_reason.contains("needs a quorum"), "{response:?}");
+    assert_eq!(fixture.current_leader(), None);
+
+    fixture.set_policy(listing(&["a"]));
+    fixture.report("a", 1, 0, 10);
+    assert_eq!(fixture.current_leader(), Some((1, "a".into())));
+}
+
+#[test]
+fn unlisted_candidate_that_is_ahead_blocks_the_first_term_after_a_restore() {
+    for (rank, is_blocked) in [(30, true), (20, false)] {
+        let fixture = three_replicas();
+        fixture.resign(fixture.token());
+        fixture.store.restore();
+        fixture.report("b", 2, 1, 20);
+        fixture.report("c", 3, 1, 15);
+        // It reconnects after the others.
+        fixture.stand_as(CampaignRequest { live_rank: true, rank, ..campaign("d", 4) });
+        // Another setting changes, and the list is only sent back.
+        fixture.set_policy(ElectionPolicy { history_terms: 5, ..fixture.leader().policy.unwrap() });
+        fixture.advance(7, &SESSIONS);
+        fixture.reconcile();
+
+        assert_eq!(fixture.leader().reports.contains("d is ahead"), is_blocked);
+        assert_eq!(fixture.current_leader().is_none(), is_blocked);
+        fixture.set_policy(listing(&["a", "b", "c"]));
+        fixture.advance(7, &SESSIONS);
+        fixture.reconcile();
+        assert_eq!(fixture.current_leader(), Some((2, "b".into())));
+    }
+}
+
+#[test]
+fn skipped_epochs_need_a_vacancy_and_keep_the_history() {
+    let fixture = three_replicas();
+    let skip = |after_epoch| {
+        let set = Some(ElectionPolicy { after_epoch, ..Default::default() });
+        let elections = fixture.elections();
+        run(async move { elections.policy(&ElectionPolicyRequest { name: NAME.into(), set }).await })
+    };
+    assert!(skip(5_000).unwrap_err().to_string().contains("the leader of epoch 1 may work"));
+
+    fixture.resign(fixture.token());
+    fixture.report("b", 2, 1, 20);
+    skip(5_000).unwrap();
+    fixture.report("c", 3, 5_000, 15);
+    assert_eq!(fixture.current_leader(), None);
+    fixture.report("b", 2, 5_000, 20);
+    assert_eq!(fixture.current_leader(), Some((5_001, "b".into())));
+
+    skip(5_000).unwrap();
+    assert_eq!(fixture.history().iter().map(|term| term.epoch).collect::<Vec<_>>(), [1, 5_001]);
+}
+
+#[test]
+fn transfer_needs_a_confirmation_if_it_could_stop_the_leader_for_nothing() {
+    let preempting = ElectionPolicy { preemption: Preemption::Graceful.into(), ..Default::default() };
+    for (policy, stands_again, objection) in [
+        (listing(&["a", "b", "c"]), false, Reason::QuorumNeedsLeader),
+        (listing(&["a", "b", "c"]), true, Reason::None),
+        (preempting, false, Reason::WouldBePreempted),
+        (ElectionPolicy::default(), false, Reason::None),
+    ] {
+        let fixture = Fixture::with(SESSIONS);
+        fixture.stand_as(CampaignRequest { priority: 1, stands_again, ..campaign("a", 1) });
+        fixture.stand("b", 2);
+        fixture.set_policy(policy);
+
+        assert_eq!(fixture.transfer(transfer("t", "b")).reason(), objection);
+        let confirmed = TransferRequest { confirmed: true, ..transfer("t", "b") };
+        assert_eq!(fixture.transfer(confirmed).phase(), Phase::Requested);
+    }
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! The `tenure.v1.Elections` service.
 
+mod transfer;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,9 +11,8 @@ use tenure_proto::etcdserverpb::ResponseHeader;
 use tenure_proto::internal::Author;
 use tenure_proto::tenure::v1::campaign_event::{self, Event as CampaignUpdate};
 use tenure_proto::tenure::v1::election_event::{self, Event};
-use tenure_proto::tenure::v1::transfer_event::Phase;
 use tenure_proto::tenure::v1::*;
-use tenure_recipes::election::{self, Campaign, Observation, TransferProgress};
+use tenure_recipes::election::{self, Campaign, Observation};
 use tenure_recipes::{Cause, Error, Failure, Root};
 use tenure_state::{Revision, level};
 use tokio::sync::oneshot;
@@ -292,9 +293,7 @@ impl ElectionsApi for ElectionsService {
         };
         let store = self.store.open(&author, claims).await?;
 
-        let transfer = elections(&store).transfer(request.get_ref()).await.map_err(reason::from_error)?;
-
-        let events = transfer_events(self.headers.clone(), transfer);
+        let events = transfer::start(self.headers.clone(), store, request.into_inner()).await?;
         Ok(Response::new(streams::until_leader_lost(requires_leader, &self.headers, events)))
     }
 }
@@ -340,47 +339,11 @@ fn election_events(
     })
 }
 
-/// Streams the progress of a transfer. The stream ends after its last event or an error.
-fn transfer_events(
-    headers: Headers,
-    transfer: TransferProgress<LocalStore>,
-) -> impl Stream<Item = Result<TransferEvent, Status>> + Send {
-    stream::unfold(Some(transfer), move |transfer| {
-        let headers = headers.clone();
-        async move {
-            let mut transfer = transfer?;
-            match next_transfer_event(&mut transfer).await {
-                Ok(Some(event)) => {
-                    let header = event.header.map(|header| headers.at(Revision(header.revision)));
-                    Some((Ok(TransferEvent { header, ..event }), Some(transfer)))
-                }
-                Ok(None) => None,
-                Err(error) => Some((Err(reason::from_error(error)), None)),
-            }
-        }
-    })
-}
-
 /// Returns the next event for an observer, or a progress event after [`PROGRESS_INTERVAL`].
 async fn next_election_event(observation: &mut Observation<LocalStore>) -> Result<(i64, Event), Error> {
     match tokio::time::timeout(PROGRESS_INTERVAL, observation.next()).await {
         Ok(event) => Ok(event?),
         Err(_) => Ok((observation.revision(), Event::Progress(election_event::Progress {}))),
-    }
-}
-
-/// Returns the next event of a transfer, or a progress event after [`PROGRESS_INTERVAL`]. Returns
-/// `None` after the transfer's last event.
-async fn next_transfer_event(
-    transfer: &mut TransferProgress<LocalStore>,
-) -> Result<Option<TransferEvent>, Error> {
-    match tokio::time::timeout(PROGRESS_INTERVAL, transfer.next()).await {
-        Ok(event) => event,
-        Err(_) => {
-            let header = Some(ResponseHeader { revision: transfer.revision(), ..Default::default() });
-            let phase = Phase::Progress.into();
-            Ok(Some(TransferEvent { header, phase, ..TransferEvent::default() }))
-        }
     }
 }
 

@@ -247,7 +247,8 @@ impl Elect {
             async move { Ok::<_, Infallible>(command.read(ended_epoch).await) }
         };
         let read_final = read.clone();
-        candidate.rank_with(move || read(None)).final_rank_with(move |epoch| read_final(Some(epoch)))
+        let candidate = candidate.rank_with(move || read(None));
+        candidate.final_rank_with(move |epoch| read_final(Some(epoch))).also_without_quorum()
     }
 
     /// Runs the command during `term` and returns its exit code.

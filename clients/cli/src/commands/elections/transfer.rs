@@ -1,6 +1,5 @@
 //! The subcommand `transfer`, which hands the leadership of an election to another candidate.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
@@ -16,7 +15,8 @@ use crate::output::{print_line, warn};
 use crate::{duration, labels};
 
 const EXAMPLES: &str = "\
-Requests a handover from the leader. The old term ends and the new one starts in the same revision.
+Waits until the target renews its session, which takes up to a third of its TTL, and then requests a
+handover from the leader. The old term ends and the new one starts in the same revision.
 A leader that misses the deadline keeps its leadership, unless --force is set: it is then deposed,
 and the successor waits for the deposed leader to stop, for at most one session TTL.
 
@@ -42,14 +42,18 @@ pub struct Transfer {
     /// Depose the leader if it misses the deadline
     #[arg(long)]
     force: bool,
-    /// Start the successor at the deadline, without waiting for the deposed leader to stop or for
-    /// the lock delay
+    /// Start the successor at the deadline, without waiting for its renewal, for the deposed leader
+    /// to stop, or for the lock delay
     #[arg(long, requires = "force")]
     skip_delay: bool,
     /// End a vacancy without the election's quorum, and lose the commits that only the missing
     /// replicas have; stop those first
     #[arg(long, conflicts_with_all = ["force", "deadline"])]
     accept_loss: bool,
+    /// Proceed even if preemption would undo the transfer, or if the quorum needs a leader that may
+    /// not stand again
+    #[arg(long)]
+    yes: bool,
     /// Fail unless the latest term has this epoch [default: that of the latest term]
     #[arg(long, value_name = "N")]
     epoch: Option<i64>,
@@ -75,25 +79,20 @@ impl Transfer {
             force: self.force,
             skip_delay: self.skip_delay,
             accept_loss: self.accept_loss,
+            confirmed: self.yes,
             epoch: Some(self.epoch.unwrap_or(epoch)),
             requested_by: labels::operator(),
             ..TransferRequest::default()
         };
 
+        let mut is_requested = false;
         let mut events = client.admin().transfer(request);
         loop {
             let event = events.next().await?;
             match event.phase() {
                 Phase::Requested => {
+                    is_requested = true;
                     print_line("requested a handover from the leader")?;
-                    if let Some(Candidate { id, .. }) = &leader
-                        && count_eligible(&state.candidates) < quorum
-                    {
-                        warn(&format!(
-                            "the election quorum needs {id}, so nobody leads until {id} stands again; if it \
-                             runs under `tenure elect`, restart that when it has exited"
-                        ));
-                    }
                 }
                 Phase::Vacant => {
                     print_line("the leader's term has ended; waiting for the successor")?;
@@ -111,19 +110,20 @@ impl Transfer {
                         self.to, event.epoch
                     ));
                 }
+                Phase::Aborted if is_requested && event.reason() == Reason::TargetUnheard => {
+                    let text = format!("{} was elected, but has not renewed its session since", self.to);
+                    return Err(Failure::failed(format!("{text}; see `tenure why`")));
+                }
                 Phase::Aborted => {
                     return Err(Failure::failed(abort_message(event.reason(), &self.to, &state.candidates)));
+                }
+                Phase::Progress if !is_requested => {
+                    warn(&format!("waiting for {} to renew its session", self.to))
                 }
                 Phase::Progress | Phase::Unspecified => {}
             }
         }
     }
-}
-
-/// Counts the IDs of the eligible candidates.
-fn count_eligible(candidates: &[Candidate]) -> i64 {
-    let eligible = candidates.iter().filter(|one| one.ineligible_reason.is_empty());
-    eligible.map(|one| &one.id).collect::<BTreeSet<_>>().len() as i64
 }
 
 fn abort_message(reason: Reason, to: &str, candidates: &[Candidate]) -> String {
@@ -147,6 +147,15 @@ fn abort_message(reason: Reason, to: &str, candidates: &[Candidate]) -> String {
             "too few candidates can report a final rank for the election's quorum; see `tenure why`"
                 .to_owned()
         }
+        Reason::TargetUnheard => {
+            format!("{to} has not renewed its session, and may be dead; the leader was not asked to stop")
+        }
+        Reason::WouldBePreempted => format!(
+            "a candidate with a greater priority would preempt {to}; turn the policy's preemption off, or add --yes"
+        ),
+        Reason::QuorumNeedsLeader => "the election quorum needs the leader, so nobody would lead until it stands \
+            again; start the missing replicas, or add --yes if the leader restarts after its term"
+            .to_owned(),
         Reason::NoLoss => "the election does not wait for its quorum now; see `tenure why`".to_owned(),
         Reason::Busy => "another transfer is in progress".to_owned(),
         Reason::NoLeader => "the election has no leader".to_owned(),

@@ -93,6 +93,10 @@ pub struct Election {
     /// each commit on W of M replicas, N must exceed M - W; 0 means no quorum
     #[arg(long, value_name = "N")]
     quorum: Option<u32>,
+    /// Give the next term an epoch above N, the greatest that a replica has seen before Tenure was
+    /// restored or the election retired
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(i64).range(1..))]
+    after_epoch: Option<i64>,
     /// Time for which a vacant election waits for better candidates and their final ranks; 0 means 2s
     /// with live ranks and no quorum, and otherwise none
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
@@ -251,7 +255,9 @@ impl Election {
             // Without a quorum in the request, the server chooses it.
             policy.quorum = quorum;
             policy.replicas = Some(Replicas { ids });
+            policy.replicas_cluster_id = 0;
         }
+        set_if_some(&mut policy.after_epoch, self.after_epoch);
         set_if_some(&mut policy.settle_s, self.settle.map(whole_seconds));
         set_if_some(&mut policy.lock_delay_s, self.lock_delay.map(whole_seconds));
         set_if_some(&mut policy.min_tenure_s, self.min_tenure.map(whole_seconds));
@@ -275,10 +281,17 @@ impl Election {
             ));
         }
 
-        if replicas.is_some_and(|ids| !ids.is_empty()) {
+        if self.after_epoch.is_some() || replicas.is_some_and(|ids| !ids.is_empty()) {
             let state = admin.election(ElectionLeaderRequest { name: self.name, detail: false }).await?;
+            if state.term.as_ref().map(|term| term.epoch) < self.after_epoch {
+                return Err(Failure::failed(
+                    "no epoch was skipped: a member runs an earlier version; upgrade it",
+                ));
+            }
             let leader = state.term.filter(|_| !state.vacant).and_then(|term| term.leader);
-            if let Some(leader) = leader.filter(|leader| !replica_ids(&policy).contains(&leader.id)) {
+            if let Some(leader) = leader
+                .filter(|leader| policy.replicas.is_some() && !replica_ids(&policy).contains(&leader.id))
+            {
                 warn(&format!("the leader {} is not in the list; it leads until its term ends", leader.id));
             }
         }

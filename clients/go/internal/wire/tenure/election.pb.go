@@ -503,33 +503,46 @@ const (
 	TransferEvent_TOO_FEW_REPORTS TransferEvent_Reason = 8
 	// With `accept_loss`: the election has a leader or no quorum, or waits for a revocation or a delay.
 	TransferEvent_NO_LOSS TransferEvent_Reason = 9
+	// The target has not renewed its session within the TTL, or within the greater of `deadline_s` and
+	// 60 s. If the phase REQUESTED came before, it was elected, but may be dead.
+	TransferEvent_TARGET_UNHEARD TransferEvent_Reason = 10
+	// The policy's preemption would replace the target with a candidate of greater priority.
+	TransferEvent_WOULD_BE_PREEMPTED TransferEvent_Reason = 11
+	// The quorum needs the leader, which has not declared `stands_again`.
+	TransferEvent_QUORUM_NEEDS_LEADER TransferEvent_Reason = 12
 )
 
 // Enum value maps for TransferEvent_Reason.
 var (
 	TransferEvent_Reason_name = map[int32]string{
-		0: "NONE",
-		1: "DEADLINE",
-		2: "TARGET_GONE",
-		3: "SUPERSEDED",
-		4: "BUSY",
-		5: "NO_LEADER",
-		6: "TARGET_BEHIND",
-		7: "TARGET_SILENT",
-		8: "TOO_FEW_REPORTS",
-		9: "NO_LOSS",
+		0:  "NONE",
+		1:  "DEADLINE",
+		2:  "TARGET_GONE",
+		3:  "SUPERSEDED",
+		4:  "BUSY",
+		5:  "NO_LEADER",
+		6:  "TARGET_BEHIND",
+		7:  "TARGET_SILENT",
+		8:  "TOO_FEW_REPORTS",
+		9:  "NO_LOSS",
+		10: "TARGET_UNHEARD",
+		11: "WOULD_BE_PREEMPTED",
+		12: "QUORUM_NEEDS_LEADER",
 	}
 	TransferEvent_Reason_value = map[string]int32{
-		"NONE":            0,
-		"DEADLINE":        1,
-		"TARGET_GONE":     2,
-		"SUPERSEDED":      3,
-		"BUSY":            4,
-		"NO_LEADER":       5,
-		"TARGET_BEHIND":   6,
-		"TARGET_SILENT":   7,
-		"TOO_FEW_REPORTS": 8,
-		"NO_LOSS":         9,
+		"NONE":                0,
+		"DEADLINE":            1,
+		"TARGET_GONE":         2,
+		"SUPERSEDED":          3,
+		"BUSY":                4,
+		"NO_LEADER":           5,
+		"TARGET_BEHIND":       6,
+		"TARGET_SILENT":       7,
+		"TOO_FEW_REPORTS":     8,
+		"NO_LOSS":             9,
+		"TARGET_UNHEARD":      10,
+		"WOULD_BE_PREEMPTED":  11,
+		"QUORUM_NEEDS_LEADER": 12,
 	}
 )
 
@@ -759,7 +772,10 @@ type Candidate struct {
 	// Set only by `Leader`: the election waits for final ranks, and lacks that of this candidate.
 	ReportMissing bool `protobuf:"varint,15,opt,name=report_missing,json=reportMissing,proto3" json:"report_missing,omitempty"`
 	// Time at which it became a candidate, like the times of a term.
-	SinceUnixMs   int64 `protobuf:"varint,16,opt,name=since_unix_ms,json=sinceUnixMs,proto3" json:"since_unix_ms,omitempty"`
+	SinceUnixMs int64 `protobuf:"varint,16,opt,name=since_unix_ms,json=sinceUnixMs,proto3" json:"since_unix_ms,omitempty"`
+	// As in CampaignRequest.
+	NeedsQuorum   bool `protobuf:"varint,17,opt,name=needs_quorum,json=needsQuorum,proto3" json:"needs_quorum,omitempty"`
+	StandsAgain   bool `protobuf:"varint,18,opt,name=stands_again,json=standsAgain,proto3" json:"stands_again,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -906,6 +922,20 @@ func (x *Candidate) GetSinceUnixMs() int64 {
 	return 0
 }
 
+func (x *Candidate) GetNeedsQuorum() bool {
+	if x != nil {
+		return x.NeedsQuorum
+	}
+	return false
+}
+
+func (x *Candidate) GetStandsAgain() bool {
+	if x != nil {
+		return x.StandsAgain
+	}
+	return false
+}
+
 // The vacancy for which a rank is final.
 type RankReport struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
@@ -965,7 +995,7 @@ func (x *RankReport) GetClusterId() uint64 {
 type ElectionTerm struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Number of the term: 1 for the first, then increasing by one, regardless of who leads and of
-	// vacancies in between.
+	// vacancies in between. Only the policy's `after_epoch` skips numbers.
 	Epoch int64 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	// Fencing token: the revision at which the term started.
 	Token  int64      `protobuf:"varint,2,opt,name=token,proto3" json:"token,omitempty"`
@@ -1338,8 +1368,12 @@ type CampaignRequest struct {
 	// As the leader, the candidate calls Proclaim once its work has started. A term in which it does
 	// not is a problem.
 	ProclaimsWhenReady bool `protobuf:"varint,12,opt,name=proclaims_when_ready,json=proclaimsWhenReady,proto3" json:"proclaims_when_ready,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// The candidate relies on final ranks, and is ineligible while the election has no quorum.
+	NeedsQuorum bool `protobuf:"varint,13,opt,name=needs_quorum,json=needsQuorum,proto3" json:"needs_quorum,omitempty"`
+	// The candidate returns after its term, so a transfer can count on it for the quorum.
+	StandsAgain   bool `protobuf:"varint,14,opt,name=stands_again,json=standsAgain,proto3" json:"stands_again,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *CampaignRequest) Reset() {
@@ -1452,6 +1486,20 @@ func (x *CampaignRequest) GetLiveRank() bool {
 func (x *CampaignRequest) GetProclaimsWhenReady() bool {
 	if x != nil {
 		return x.ProclaimsWhenReady
+	}
+	return false
+}
+
+func (x *CampaignRequest) GetNeedsQuorum() bool {
+	if x != nil {
+		return x.NeedsQuorum
+	}
+	return false
+}
+
+func (x *CampaignRequest) GetStandsAgain() bool {
+	if x != nil {
+		return x.StandsAgain
 	}
 	return false
 }
@@ -2319,13 +2367,15 @@ type TransferRequest struct {
 	// Name of the operator, for the record.
 	RequestedBy string `protobuf:"bytes,7,opt,name=requested_by,json=requestedBy,proto3" json:"requested_by,omitempty"`
 	// With `force`: the target leads at the deadline, without waiting for the deposed leader or for
-	// the lock delay.
+	// the lock delay. The leader is asked without waiting for the target's renewal.
 	SkipDelay bool `protobuf:"varint,8,opt,name=skip_delay,json=skipDelay,proto3" json:"skip_delay,omitempty"`
 	// If set, the transfer is SUPERSEDED unless the latest term has this epoch.
 	Epoch *int64 `protobuf:"varint,9,opt,name=epoch,proto3,oneof" json:"epoch,omitempty"`
 	// In a vacancy, elect the target without the policy's quorum, which loses the commits that only the
 	// missing replicas have. It must have the greatest final rank. Needs `epoch` and the root role.
-	AcceptLoss    bool `protobuf:"varint,10,opt,name=accept_loss,json=acceptLoss,proto3" json:"accept_loss,omitempty"`
+	AcceptLoss bool `protobuf:"varint,10,opt,name=accept_loss,json=acceptLoss,proto3" json:"accept_loss,omitempty"`
+	// Proceed despite WOULD_BE_PREEMPTED and QUORUM_NEEDS_LEADER.
+	Confirmed     bool `protobuf:"varint,11,opt,name=confirmed,proto3" json:"confirmed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2426,6 +2476,13 @@ func (x *TransferRequest) GetEpoch() int64 {
 func (x *TransferRequest) GetAcceptLoss() bool {
 	if x != nil {
 		return x.AcceptLoss
+	}
+	return false
+}
+
+func (x *TransferRequest) GetConfirmed() bool {
+	if x != nil {
+		return x.Confirmed
 	}
 	return false
 }
@@ -3261,7 +3318,13 @@ type ElectionPolicy struct {
 	Replicas *ElectionPolicy_Replicas `protobuf:"bytes,9,opt,name=replicas,proto3" json:"replicas,omitempty"`
 	// The quorum does not follow the list. Set this to choose the quorum that is in force; any other
 	// `quorum` is chosen without it.
-	QuorumChosen  bool `protobuf:"varint,10,opt,name=quorum_chosen,json=quorumChosen,proto3" json:"quorum_chosen,omitempty"`
+	QuorumChosen bool `protobuf:"varint,10,opt,name=quorum_chosen,json=quorumChosen,proto3" json:"quorum_chosen,omitempty"`
+	// The cluster in which `replicas` were set; 0 in a request sets them again. After a recovery, the
+	// list may be outdated, so a candidate outside it that is ahead blocks the first term until then.
+	ReplicasClusterId uint64 `protobuf:"varint,11,opt,name=replicas_cluster_id,json=replicasClusterId,proto3" json:"replicas_cluster_id,omitempty"`
+	// In a request: let the next term have an epoch above this one, which replicas have seen before a
+	// recovery. The election must be vacant, unless it has reached that epoch. Not stored.
+	AfterEpoch    int64 `protobuf:"varint,12,opt,name=after_epoch,json=afterEpoch,proto3" json:"after_epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3364,6 +3427,20 @@ func (x *ElectionPolicy) GetQuorumChosen() bool {
 		return x.QuorumChosen
 	}
 	return false
+}
+
+func (x *ElectionPolicy) GetReplicasClusterId() uint64 {
+	if x != nil {
+		return x.ReplicasClusterId
+	}
+	return 0
+}
+
+func (x *ElectionPolicy) GetAfterEpoch() int64 {
+	if x != nil {
+		return x.AfterEpoch
+	}
+	return 0
 }
 
 type ElectionPolicyRequest struct {
@@ -4273,7 +4350,7 @@ var File_tenure_v1_election_proto protoreflect.FileDescriptor
 
 const file_tenure_v1_election_proto_rawDesc = "" +
 	"\n" +
-	"\x18tenure/v1/election.proto\x12\x17tenure.client.tenure.v1\x1a\x11etcd/header.proto\x1a\x15tenure/v1/guard.proto\"\x87\x05\n" +
+	"\x18tenure/v1/election.proto\x12\x17tenure.client.tenure.v1\x1a\x11etcd/header.proto\x1a\x15tenure/v1/guard.proto\"\xcd\x05\n" +
 	"\tCandidate\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1d\n" +
 	"\n" +
@@ -4294,7 +4371,9 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\x14proclaims_when_ready\x18\r \x01(\bR\x12proclaimsWhenReady\x12;\n" +
 	"\x06report\x18\x0e \x01(\v2#.tenure.client.tenure.v1.RankReportR\x06report\x12%\n" +
 	"\x0ereport_missing\x18\x0f \x01(\bR\rreportMissing\x12\"\n" +
-	"\rsince_unix_ms\x18\x10 \x01(\x03R\vsinceUnixMs\x1a9\n" +
+	"\rsince_unix_ms\x18\x10 \x01(\x03R\vsinceUnixMs\x12!\n" +
+	"\fneeds_quorum\x18\x11 \x01(\bR\vneedsQuorum\x12!\n" +
+	"\fstands_again\x18\x12 \x01(\bR\vstandsAgain\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"L\n" +
@@ -4350,7 +4429,7 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"preemption\x18\b \x01(\bR\n" +
 	"preemption\x12\x1d\n" +
 	"\n" +
-	"skip_delay\x18\t \x01(\bR\tskipDelay\"\x82\x04\n" +
+	"skip_delay\x18\t \x01(\bR\tskipDelay\"\xc8\x04\n" +
 	"\x0fCampaignRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
 	"\n" +
@@ -4367,7 +4446,9 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\x0eacquisition_id\x18\n" +
 	" \x01(\x03R\racquisitionId\x12\x1b\n" +
 	"\tlive_rank\x18\v \x01(\bR\bliveRank\x120\n" +
-	"\x14proclaims_when_ready\x18\f \x01(\bR\x12proclaimsWhenReady\x1a9\n" +
+	"\x14proclaims_when_ready\x18\f \x01(\bR\x12proclaimsWhenReady\x12!\n" +
+	"\fneeds_quorum\x18\r \x01(\bR\vneedsQuorum\x12!\n" +
+	"\fstands_again\x18\x0e \x01(\bR\vstandsAgain\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xcd\b\n" +
@@ -4498,7 +4579,7 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\vUNSPECIFIED\x10\x00\x12\r\n" +
 	"\tWITHDRAWN\x10\x01\x12\f\n" +
 	"\bRESIGNED\x10\x02\x12\x10\n" +
-	"\fNOT_STANDING\x10\x03\"\xcf\x02\n" +
+	"\fNOT_STANDING\x10\x03\"\xed\x02\n" +
 	"\x0fTransferRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1f\n" +
 	"\vtransfer_id\x18\x02 \x01(\tR\n" +
@@ -4514,8 +4595,9 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\x05epoch\x18\t \x01(\x03H\x00R\x05epoch\x88\x01\x01\x12\x1f\n" +
 	"\vaccept_loss\x18\n" +
 	" \x01(\bR\n" +
-	"acceptLossB\b\n" +
-	"\x06_epoch\"\xd9\x04\n" +
+	"acceptLoss\x12\x1c\n" +
+	"\tconfirmed\x18\v \x01(\bR\tconfirmedB\b\n" +
+	"\x06_epoch\"\x9e\x05\n" +
 	"\rTransferEvent\x12B\n" +
 	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\x12B\n" +
 	"\x05phase\x18\x02 \x01(\x0e2,.tenure.client.tenure.v1.TransferEvent.PhaseR\x05phase\x12E\n" +
@@ -4532,7 +4614,7 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\n" +
 	"\x06FORCED\x10\x04\x12\v\n" +
 	"\aABORTED\x10\x05\x12\f\n" +
-	"\bPROGRESS\x10\x06\"\xa2\x01\n" +
+	"\bPROGRESS\x10\x06\"\xe7\x01\n" +
 	"\x06Reason\x12\b\n" +
 	"\x04NONE\x10\x00\x12\f\n" +
 	"\bDEADLINE\x10\x01\x12\x0f\n" +
@@ -4544,7 +4626,11 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\rTARGET_BEHIND\x10\x06\x12\x11\n" +
 	"\rTARGET_SILENT\x10\a\x12\x13\n" +
 	"\x0fTOO_FEW_REPORTS\x10\b\x12\v\n" +
-	"\aNO_LOSS\x10\t\"\xef\x01\n" +
+	"\aNO_LOSS\x10\t\x12\x12\n" +
+	"\x0eTARGET_UNHEARD\x10\n" +
+	"\x12\x16\n" +
+	"\x12WOULD_BE_PREEMPTED\x10\v\x12\x17\n" +
+	"\x13QUORUM_NEEDS_LEADER\x10\f\"\xef\x01\n" +
 	"\rEndedTransfer\x12B\n" +
 	"\x05phase\x18\x01 \x01(\x0e2,.tenure.client.tenure.v1.TransferEvent.PhaseR\x05phase\x12E\n" +
 	"\x06reason\x18\x02 \x01(\x0e2-.tenure.client.tenure.v1.TransferEvent.ReasonR\x06reason\x12\x14\n" +
@@ -4628,7 +4714,7 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\aOutcome\x12\x0f\n" +
 	"\vUNSPECIFIED\x10\x00\x12\v\n" +
 	"\aDEPOSED\x10\x01\x12\x0f\n" +
-	"\vNOT_CURRENT\x10\x02\"\x9f\x05\n" +
+	"\vNOT_CURRENT\x10\x02\"\xf0\x05\n" +
 	"\x0eElectionPolicy\x12\x19\n" +
 	"\bsettle_s\x18\x01 \x01(\x03R\asettleS\x12 \n" +
 	"\flock_delay_s\x18\x02 \x01(\x03R\n" +
@@ -4644,7 +4730,10 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\x06quorum\x18\b \x01(\x03H\x00R\x06quorum\x88\x01\x01\x12L\n" +
 	"\breplicas\x18\t \x01(\v20.tenure.client.tenure.v1.ElectionPolicy.ReplicasR\breplicas\x12#\n" +
 	"\rquorum_chosen\x18\n" +
-	" \x01(\bR\fquorumChosen\x1aA\n" +
+	" \x01(\bR\fquorumChosen\x12.\n" +
+	"\x13replicas_cluster_id\x18\v \x01(\x04R\x11replicasClusterId\x12\x1f\n" +
+	"\vafter_epoch\x18\f \x01(\x03R\n" +
+	"afterEpoch\x1aA\n" +
 	"\x13RequiredLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a\x1c\n" +

@@ -98,6 +98,11 @@ class Election:
             for one in response.get("candidates", [])
         ]
 
+    async def replicas(self) -> list[str]:
+        """Return the IDs that `tenure policy election --replicas` has listed."""
+        response = await self._scopes.call("/v1/elections/leader", {"name": self.name, "detail": True})
+        return list(response.get("policy", {}).get("replicas", {}).get("ids", []))
+
     def lead(
         self,
         value: str = "",
@@ -124,7 +129,8 @@ class Election:
 
         An election with a quorum waits for final ranks. `final_rank` receives the ended epoch, stops
         following that term for good, and returns the rank within 60 s. It may be called again for the same
-        epoch, and never runs beside `rank`, which must be a function and is also its default.
+        epoch, and never runs beside `rank`, which must be a function and is also its default. A candidate
+        with `final_rank` is ineligible while the election has no quorum.
         """
         if final_rank is not None and not (callable(rank) and callable(final_rank)):
             raise TypeError(f"final_rank and rank must both be functions, got {final_rank!r} and {rank!r}")
@@ -178,6 +184,7 @@ class Retry:
 
     def __init__(self, candidacy: Candidacy) -> None:
         candidacy._mark_used()
+        candidacy._stands_again = True
         election = candidacy._election
         self._name = election.name
         shutdown = election._scopes.shutdown
@@ -340,6 +347,7 @@ class Candidacy(Holding[Term]):
         self._wait = None if wait is None else _clock.to_seconds(wait)
         #: The only scope to stand in, if any.
         self._scope: Scope | None = None
+        self._stands_again = False
         self._mark_used = warn_if_dropped(self, f"`lead` in election {election.name}")
 
     async def stand(self) -> Term:
@@ -358,7 +366,9 @@ class Candidacy(Holding[Term]):
                 raise Deadlock(text, name=election.name)
 
         def create(session: HolderSession) -> _Campaign:
-            return _Campaign(election, self._candidate, self._live_rank, session)
+            campaign = _Campaign(election, self._candidate, self._live_rank, session)
+            campaign._request["stands_again"] = self._stands_again
+            return campaign
 
         scope = self._scope or scopes.open()
         campaign = await acquire(
@@ -428,7 +438,7 @@ class _Campaign(Acquisition):
         taken = _clock.now()
         timeout = min(interval_of(self.session.deadline.ttl), max(give_up - taken, _FIRST_READING_MIN))
         first = await live_rank.read(timeout)
-        self._request.update(fields_of(first), live_rank=True)
+        self._request.update(fields_of(first), live_rank=True, needs_quorum=live_rank.final is not None)
 
         async def report() -> None:
             # The server would ignore an update that overtakes the candidacy.

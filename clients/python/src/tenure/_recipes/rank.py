@@ -51,7 +51,7 @@ class LiveRank:
     def __init__(self, election: str, function: RankFunction, final: FinalRankFunction | None) -> None:
         self._election = election
         self._function = function
-        self._final = final
+        self.final = final
         self.worker = Worker()
         self._is_failing = False
         self._was_too_slow = False
@@ -122,9 +122,9 @@ class LiveRank:
         return int(response.get("term", {}).get("epoch", 0)) if response.get("awaits_reports") else None
 
     async def _read_final(self, ended_epoch: int, interval: float) -> int | None:
-        if self._final is None:
+        if self.final is None:
             return await self.read(interval)
-        return await self.read(FINAL_READING_MAX, functools.partial(self._final, ended_epoch))
+        return await self.read(FINAL_READING_MAX, functools.partial(self.final, ended_epoch))
 
     async def _read_ordinary(self, campaign: Acquisition, interval: float) -> int | None:
         began = _clock.now()

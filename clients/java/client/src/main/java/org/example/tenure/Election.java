@@ -77,7 +77,8 @@ public final class Election {
   /**
    * Sets the function that reads the rank after a term has ended, in an election with a quorum. It
    * needs a {@linkplain #rank(Callable) rank function}, which serves in its place by default, and
-   * never runs beside that. It has 60 s, and may be called again for the same epoch.
+   * never runs beside that. It has 60 s, and may be called again for the same epoch. With it, the
+   * candidate is ineligible while the election has no quorum.
    */
   @CheckReturnValue
   public Election finalRank(FinalRank function) {
@@ -96,12 +97,12 @@ public final class Election {
    * Held#fail} before that if the work has failed.
    */
   public Held lead(String value) throws InterruptedException {
-    return waiter(claim(value), Clock.NEVER).acquire();
+    return waiter(claim(value, false), Clock.NEVER).acquire();
   }
 
   /** Waits for one term, and throws {@link BusyException} at the limit. */
   public Held lead(String value, Duration wait) throws InterruptedException {
-    return waiter(claim(value), Arguments.seconds("the wait limit", wait)).acquire();
+    return waiter(claim(value, false), Arguments.seconds("the wait limit", wait)).acquire();
   }
 
   /**
@@ -113,7 +114,7 @@ public final class Election {
    */
   public <E extends Exception> void run(String value, Task<E> task) throws E, InterruptedException {
     Objects.requireNonNull(task, "task");
-    Claim claim = claim(value);
+    Claim claim = claim(value, true);
     if (holder.hasLeftElections) {
       throw new IllegalStateException(Cluster.CLOSED);
     }
@@ -135,7 +136,7 @@ public final class Election {
   /** Returns a candidate that needs no thread of the application. It stands once it is started. */
   @CheckReturnValue
   public LeaderLatch latch(String value) {
-    return new LeaderLatch(holder, this, claim(value));
+    return new LeaderLatch(holder, this, claim(value, true));
   }
 
   /** Returns the leader's value, unless the election is vacant. */
@@ -152,13 +153,14 @@ public final class Election {
     return new Waiter(holder, claim, waitSeconds).rankedBy(rankFunction, finalRank);
   }
 
-  private Claim claim(String value) {
+  private Claim claim(String value, boolean standsAgain) {
     Arguments.require(
         finalRank == null || rankFunction != null,
         "finalRank needs a rank function; also call rank(function)");
 
     Json candidate =
         request.copy().with("value", Arguments.text("the value", value, 0, VALUE_BYTES_MAX));
+    candidate.with("stands_again", standsAgain).with("needs_quorum", finalRank != null);
     if (!candidate.has("candidate_id")) {
       candidate.with("candidate_id", Host.newId());
       if (finalRank != null) {
