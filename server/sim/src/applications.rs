@@ -14,6 +14,7 @@ mod process;
 mod record;
 mod replacement;
 mod replicas;
+mod replicas_operator;
 mod scripts;
 mod work;
 

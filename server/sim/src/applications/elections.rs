@@ -127,11 +127,18 @@ async fn lead(context: &Context, election: &'static Election, term: Term, work: 
         }
     };
     let hands_over = !context.one_in(3);
+    let follows_list = async {
+        if election.role == Role::Replicated {
+            replicas::follow_list(context, election, term.epoch()).await;
+        }
+        std::future::pending().await
+    };
 
     tokio::select! {
         biased;
         () = work.run(context, &term) => {}
         () = tires => {}
+        () = follows_list => {}
         _ = term.handover(), if hands_over => {}
         // Stubborn work would delay a shutdown until the library drops it.
         _ = term.lost(), if context.is_calm() => {}

@@ -20,6 +20,7 @@ use super::elections::{ELECTIONS, Role};
 use super::instances::{DISTINCT, POOL, SERVICES, instance_id};
 use super::jobs::JOBS;
 use super::locks::LOCKS;
+use super::replicas_operator;
 
 /// Time after which the operator gives up on an action, which may still take effect.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -29,6 +30,9 @@ pub async fn run(context: Context) {
         context.pause(200).await;
     }
     context.record().has_policies = true;
+    context.record().is_relisting = true;
+    tokio::spawn(replicas_operator::change_lists(context.clone()));
+    tokio::spawn(replicas_operator::accept_losses(context.clone()));
 
     while !context.is_calm() {
         if let Ok(result) = tokio::time::timeout(PATIENCE, intervene(&context)).await {
@@ -135,6 +139,7 @@ async fn transfer(context: &Context) -> Result<(), Error> {
         to_candidate_id: target.id.clone(),
         deadline_s: 1,
         force: context.one_in(2),
+        confirmed: !context.one_in(4),
         ..TransferRequest::default()
     };
     context.client.admin().transfer(request).next().await.map(drop)

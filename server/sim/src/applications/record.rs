@@ -17,6 +17,8 @@ pub struct Record {
     pub has_policies: bool,
     /// The data behind each election with a quorum, which outlasts the processes.
     pub replicas: BTreeMap<&'static str, Replicas>,
+    /// The operator has not yet brought back the full list of replicas.
+    pub is_relisting: bool,
     /// The pid of each host's running process, by the host's index.
     pub live: BTreeMap<usize, u32>,
     /// Ordered by their first action.

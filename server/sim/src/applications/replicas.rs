@@ -1,4 +1,4 @@
-//! A database whose replicas commit on a majority, and rely on the election's quorum alone. A former
+//! A database whose replicas commit on a majority of the listed ones, and rely on the election's quorum alone. A former
 //! primary keeps writing, and the others keep following it, until their final readings.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,6 +8,7 @@ use tenure_client::Candidate;
 
 use super::context::Context;
 use super::elections::Election;
+use super::instances::instance_id;
 
 /// The epoch in which each entry was written.
 type Log = Vec<i64>;
@@ -18,6 +19,10 @@ pub struct Replicas {
     replicas: BTreeMap<usize, Replica>,
     /// By epoch.
     primaries: BTreeMap<i64, Primary>,
+    /// The list of which a majority has acknowledged the latest commit.
+    pub confirmed_list: BTreeSet<usize>,
+    /// The ended epochs of the vacancies for which the operator has accepted a loss.
+    pub accepted_losses: BTreeSet<i64>,
 }
 
 #[derive(Default)]
@@ -30,6 +35,8 @@ struct Replica {
 struct Primary {
     host: usize,
     log: Log,
+    /// The listed hosts, as it has last read them in its term.
+    list: BTreeSet<usize>,
     /// The hosts that have stored the log up to each length.
     copies: BTreeMap<usize, BTreeSet<usize>>,
     /// Length of the acknowledged part.
@@ -41,6 +48,10 @@ impl Replicas {
     pub fn check(&self) -> Result<(), String> {
         let mut committed: &[i64] = &[];
         for (epoch, Primary { host, log, committed: length, .. }) in &self.primaries {
+            if self.accepted_losses.contains(&(epoch - 1)) {
+                committed =
+                    &committed[..committed.iter().zip(log).take_while(|(one, other)| one == other).count()];
+            }
             if !log.starts_with(committed) {
                 return Err(format!(
                     "host {host} leads epoch {epoch} with {log:?}, which lacks {committed:?}"
@@ -52,7 +63,7 @@ impl Replicas {
     }
 
     /// Lets a primary write an entry, or a standby copy the log of the latest primary.
-    fn step(&mut self, host: usize, quorum: usize) {
+    fn step(&mut self, host: usize) {
         let replica = self.replicas.entry(host).or_default();
         let own_epoch = replica.log.last().copied().filter(|epoch| *epoch > replica.ended_epoch);
         let Some(epoch) = own_epoch.or_else(|| self.primaries.keys().last().copied()) else { return };
@@ -67,8 +78,9 @@ impl Replicas {
 
         let copies = primary.copies.entry(primary.log.len()).or_default();
         copies.extend([primary.host, host]);
-        if copies.len() >= quorum {
+        if 2 * copies.intersection(&primary.list).count() > primary.list.len() {
             primary.committed = primary.log.len();
+            self.confirmed_list.clone_from(&primary.list);
         }
     }
 
@@ -111,15 +123,34 @@ pub fn promote(context: &Context, election: &Election, host: usize, epoch: i64) 
     }
 
     replica.log.push(epoch);
-    let primary = Primary { host, log: replica.log.clone(), copies: BTreeMap::new(), committed: 0 };
+    let log = replica.log.clone();
+    let primary = Primary { host, log, list: BTreeSet::new(), copies: BTreeMap::new(), committed: 0 };
     replicas.primaries.insert(epoch, primary);
+}
+
+/// Tells the primary of `epoch` the election's list, late and for as long as the caller waits.
+pub async fn follow_list(context: &Context, election: &Election, epoch: i64) {
+    loop {
+        if let Ok(state) = context.client.election(election.name).leader().await {
+            let ids = state.policy.and_then(|policy| policy.replicas).unwrap_or_default().ids;
+            let mut record = context.record();
+            if let Some(primary) = record.replicas.entry(election.name).or_default().primaries.get_mut(&epoch)
+            {
+                primary.list =
+                    election.candidates.clone().filter(|host| ids.contains(&instance_id(*host))).collect();
+            }
+        }
+        context.pause(2_000).await;
+        if context.is_calm() && !context.record().is_relisting {
+            return;
+        }
+    }
 }
 
 /// Writes or copies at random times, so that the replicas lag by different amounts.
 pub async fn replicate(context: Context, election: &Election) {
-    let quorum = election.quorum().expect("replicas have a quorum");
-    while !context.is_calm() {
+    while !context.is_calm() || context.record().is_relisting {
         context.pause(if context.one_in(4) { 2_000 } else { 200 }).await;
-        context.record().replicas.entry(election.name).or_default().step(context.index, quorum);
+        context.record().replicas.entry(election.name).or_default().step(context.index);
     }
 }

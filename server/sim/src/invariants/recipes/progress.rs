@@ -183,6 +183,10 @@ fn check_waiters(record: &Record) -> Result<(), String> {
 }
 
 fn check_leaders(situation: &Situation<'_>) -> Result<(), String> {
+    if situation.record.is_relisting {
+        return Err("the operator has not listed all replicas again".to_owned());
+    }
+
     let mut working = ELECTIONS.iter().filter(|election| election.role != Role::Broken);
     match working.find(|election| !situation.has_leader(election) && situation.can_elect(election)) {
         Some(election) => Err(format!("no candidate leads {}", election.name)),
