@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import re
 import shutil
 import threading
 import time
@@ -11,13 +12,20 @@ import time
 from processes import DatabaseError, Server
 
 DETACH_SECONDS_MAX = 2
+PROBE_SECONDS_MAX = 2
+#: Time that a primary gets to shut down before its standbys leave it.
+LAST_WAL_SECONDS_MAX = 1
 START_SECONDS_MAX = 60
 #: A rank has an epoch above these bits, and an LSN in them.
 LSN_BITS = 46
+#: A node's name is part of an `application_name`, which has 63 characters and ignores case.
+NAME = "[a-z0-9_-]{1,40}"
 
 #: The latest term in this copy's WAL. It continues the WAL of the term `source` from `lsn` on.
 SCHEMA = "CREATE TABLE tenure_term AS SELECT 0::int8 AS epoch, 0::int8 AS source, 0::int8 AS lsn"
 POSITION = "SELECT epoch, pg_last_wal_replay_lsn() - '0/0' FROM tenure_term"
+RECEIVER = "SELECT pid FROM pg_stat_wal_receiver WHERE status = 'streaming'"
+TOUCH = "UPDATE tenure_term SET epoch = epoch"
 IS_DETACHED = """
     SELECT 1 FROM pg_stat_activity WHERE wait_event = 'RecoveryRetrieveRetryInterval'
     AND current_setting('primary_conninfo') = '' AND NOT EXISTS (SELECT FROM pg_stat_wal_receiver)
@@ -34,7 +42,8 @@ def conninfo(address: str) -> str:
 class Database:
     """One node's copy of the database. The caller makes one change of role at a time."""
 
-    def __init__(self, server: Server) -> None:
+    def __init__(self, name: str, server: Server) -> None:
+        self.name = name
         self.server = server
         self.data = server.directory / "data"
         self.role = ""
@@ -63,6 +72,11 @@ class Database:
             return None
         epoch, lsn = self.server.query(POSITION)
         return epoch << LSN_BITS | lsn
+
+    def wait_for_end_of_stream(self) -> None:
+        """Let a primary that is shutting down send the rest of its WAL, so that it can rejoin without a copy."""
+        if self.role == "following":
+            self.wait_for(f"SELECT 1 WHERE NOT EXISTS ({RECEIVER})", LAST_WAL_SECONDS_MAX)
 
     def detach(self) -> int:
         """Stop receiving WAL, replay the rest, and return the final rank."""
@@ -96,26 +110,44 @@ class Database:
         )
         return start
 
-    def allow_commits(self, epoch: int, start: int) -> bool:
-        """Let the term's standbys complete commits, if one has its start. Return whether one has.
+    def standbys(self, epoch: int, replicas: list[str]) -> tuple[int, list[str]]:
+        """Return how many standbys form a majority with this primary, and the names of those that count."""
+        others = [name for name in replicas if name != self.name]
+        count = len(replicas) // 2 + 1 - (self.name in replicas)
+        # No node runs under a name with other characters.
+        return count, [f"term{epoch}_{name}" for name in others if re.fullmatch(NAME, name)]
+
+    def has_majority(self, epoch: int, replicas: list[str], start: int) -> bool:
+        """Return whether a majority of the replicas streams from this primary, and has the term's start.
 
         Before that, a standby could acknowledge a commit, and still have the rank of an earlier term.
         """
-        has_start = f"application_name = 'term{epoch}' AND flush_lsn - '0/0' >= {start}"
-        if not self.server.query(f"SELECT 1 FROM pg_stat_replication WHERE {has_start}"):
-            return False
+        count, names = self.standbys(epoch, replicas)
+        (streams,) = self.server.query(
+            f"SELECT count(DISTINCT application_name) FROM pg_stat_replication"
+            f" WHERE application_name = ANY ('{{{','.join(names)}}}') AND flush_lsn - '0/0' >= {start}"
+        )
+        return streams >= count
+
+    def allow_commits(self, epoch: int, replicas: list[str]) -> None:
+        """Let commits complete once they are on a majority of the replicas."""
+        count, names = self.standbys(epoch, replicas)
+        quoted = ", ".join(f'"{name}"' for name in names)
+        self.server.configure(standbys=f"ANY {count} ({quoted})" if count else "")
 
         # Commits that already wait are released only by a standby's next response.
-        self.server.configure(standbys=f"term{epoch}")
-        self.server.query("SET synchronous_commit = local; UPDATE tenure_term SET epoch = epoch")
-        log.info("PostgreSQL is the primary of term %d", epoch)
-        return True
+        self.server.query(f"SET synchronous_commit = local; {TOUCH}")
+        log.info("PostgreSQL is the primary of term %d, with the replicas %s", epoch, ",".join(replicas))
 
-    def count_standbys(self, epoch: int) -> list[int]:
-        """Return how many nodes stream from this primary, and how many connections copy it."""
-        streams = f"count(*) FILTER (WHERE application_name = 'term{epoch}')"
-        copies = "count(*) FILTER (WHERE application_name = 'copy')"
-        return self.server.query(f"SELECT {streams}, {copies} FROM pg_stat_replication")
+    def probe(self) -> None:
+        """Raise an error unless a commit completes in time."""
+        try:
+            self.server.query(TOUCH, timeout=PROBE_SECONDS_MAX)
+        except DatabaseError as error:
+            raise DatabaseError(f"no commit has completed within {PROBE_SECONDS_MAX} s") from error
+
+    def is_being_copied(self) -> bool:
+        return bool(self.server.query("SELECT 1 FROM pg_stat_replication WHERE application_name = 'copy'"))
 
     def read_fork(self, primary: str, epoch: int) -> list[int]:
         """Return the term that a primary continues, and the LSN at which it does."""
@@ -133,13 +165,13 @@ class Database:
 
         self.server.write("data/source", str(epoch))
         self.role = "following"
-        self.server.configure(primary=f"{conninfo(primary)} application_name=term{epoch}")
+        self.server.configure(primary=f"{conninfo(primary)} application_name=term{epoch}_{self.name}")
         log.info("PostgreSQL follows %s in term %d", primary, epoch)
         return True
 
     def receiver(self) -> list[int]:
         """Return the process ID of the WAL receiver, if it streams."""
-        return self.server.query("SELECT pid FROM pg_stat_wal_receiver WHERE status = 'streaming'")
+        return self.server.query(RECEIVER)
 
     def copy(self, primary: str, cancelled: threading.Event) -> None:
         """Copy a primary's database beside this one. The copy's name lets it complete no commit."""

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs one of three PostgreSQL nodes, as the primary if it is elected and as a standby otherwise.
+"""Runs a PostgreSQL node, as the primary if it is elected and as a standby otherwise.
 
 docs/elect-a-primary.md explains why no acknowledged transaction is lost.
 """
@@ -7,8 +7,10 @@ docs/elect-a-primary.md explains why no acknowledged transaction is lost.
 from __future__ import annotations
 
 import argparse
+import contextlib
 import dataclasses
 import logging
+import re
 import signal
 import threading
 import time
@@ -16,19 +18,18 @@ from collections.abc import Callable
 from pathlib import Path
 
 import tenure
-from database import Database
+from database import NAME, Database
 from processes import DatabaseError, Server
-from quorum import ensure_replicas
 
 ELECTION = "db/main"
 GUIDE = "docs/elect-a-primary.md"
-#: Each commit is on two of them, so the quorum is their majority.
-REPLICAS = ["n1", "n2", "n3"]
 TTL_SECONDS = 6
+#: Limits each call, so that an outage of Tenure does not keep the primary from its checks.
+CALL_SECONDS_MAX = 2
 CHECK_SECONDS = 0.5
 #: Lets the other nodes form a quorum without this one.
 FAILED_TERM_PAUSE_SECONDS = 3
-#: After this time without replication, a primary resigns.
+#: After this time with too few standbys, a primary resigns.
 ALONE_SECONDS_MAX = 15
 #: After this time without replication, a standby copies the database.
 STALLED_SECONDS_MAX = 8
@@ -44,7 +45,7 @@ class Node:
     def __init__(self, name: str, address: str, directory: Path, client: tenure.Client) -> None:
         self.name = name
         self.address = address
-        self.database = Database(Server(directory, address))
+        self.database = Database(name, Server(directory, address))
         self.election = client.election(ELECTION)
         self.stopped = threading.Event()
 
@@ -87,9 +88,6 @@ class Node:
                 self.stopped.wait(pause)
 
     def campaign(self) -> None:
-        # Fails until the cluster is reachable.
-        self.election.leader()
-        ensure_replicas(ELECTION, REPLICAS)
         self.election.run(self.lead, id=self.name, rank=self.rank, final_rank=self.final_rank)
 
     def rank(self) -> int | None:
@@ -109,47 +107,69 @@ class Node:
             if not self.database.exists:
                 raise DatabaseError(f'this node has no data; see "Lost replicas" in {GUIDE}')
 
+            self.database.wait_for_end_of_stream()
             self.database.server.write("promise", str(ended_epoch))
             self.promise = ended_epoch
             self.report = (ended_epoch, self.database.detach())
             return self.report[1]
 
     def lead(self, term: tenure.Term) -> None:
-        """Be the primary for this term. The term ends after PostgreSQL has stopped."""
-        stop = threading.Event()
-        term.on_handover(lambda _successor: stop.set())
-        term.on_lost(lambda _reason: stop.set())
+        """Be the primary for this term. Return after PostgreSQL has stopped."""
+        handover = threading.Event()
+        term.on_handover(lambda _successor: handover.set())
 
         with self.role:
             ended_epoch, rank = self.report
-            if ended_epoch != term.epoch - 1 or ended_epoch < self.database.source:
-                raise DatabaseError(f"refusing term {term.epoch}, because {ELECTION} has no quorum")
             try:
-                if self.database.role != "detached" or (self.database.rank() or 0) < rank:
+                is_reported = ended_epoch == term.epoch - 1 and ended_epoch >= self.database.source
+                if not is_reported or self.database.role != "detached" or (self.database.rank() or 0) < rank:
                     raise DatabaseError(f"refusing term {term.epoch}, because the reported data is gone")
-                self.serve(term, stop)
+                self.serve(term, handover)
+                self.serve_without_grant(term, handover)
             finally:
                 self.database.stop()
 
-    def serve(self, term: tenure.Term, stop: threading.Event) -> None:
-        """Promote the database. Raise an error when it fails, or no standby reaches it."""
+    def serve(self, term: tenure.Term, handover: threading.Event) -> None:
+        """Promote the database, and serve under the grant. Raise an error if too few standbys reach it."""
+        # A list from before the election could be several changes old.
+        replicas = self.election.replicas()
         start = self.database.promote(term.epoch)
 
-        is_open = False
+        in_force: list[str] = []
         published = ""
         contact = time.monotonic()
-        while not stop.wait(CHECK_SECONDS if is_open else 0.05):
-            streams, copies = self.database.count_standbys(term.epoch)
-            if streams or copies:
-                contact = time.monotonic()
-                is_open = is_open or self.database.allow_commits(term.epoch, start)
-            elif time.monotonic() > contact + ALONE_SECONDS_MAX:
-                raise DatabaseError(f"no standby has reached this primary for {ALONE_SECONDS_MAX} s")
+        while not handover.wait(CHECK_SECONDS if in_force else 0.05) and not term.lost:
+            has_majority = self.database.has_majority(term.epoch, replicas, start)
+            if has_majority and replicas != in_force:
+                self.database.allow_commits(term.epoch, replicas)
+                in_force = replicas
+            can_commit = has_majority or self.database.has_majority(term.epoch, in_force, start)
 
-            value = self.address if is_open and streams else STANDBYS_ONLY + self.address
-            if value != published:
-                term.proclaim(value)
-                published = value
+            if can_commit or self.database.is_being_copied():
+                contact = time.monotonic()
+            elif time.monotonic() > contact + ALONE_SECONDS_MAX:
+                raise DatabaseError(f"too few standbys have reached this primary for {ALONE_SECONDS_MAX} s")
+
+            value = self.address if can_commit else STANDBYS_ONLY + self.address
+            with contextlib.suppress(tenure.Error):
+                if value != published:
+                    # A request without a response may have been applied.
+                    published = ""
+                    term.proclaim(value)
+                    published = value
+                replicas = self.election.replicas() or replicas
+
+    def serve_without_grant(self, term: tenure.Term, handover: threading.Event) -> None:
+        """Serve until the term is known to have ended. Raise an error as soon as a commit is slow.
+
+        While commits complete, a majority follows this term, so no later one can have started.
+        """
+        while not (self.stopped.is_set() or handover.is_set()):
+            leader = self.leader
+            if leader is None or leader.token != term.token:
+                return
+            self.database.probe()
+            time.sleep(0.2)
 
     def observe(self) -> None:
         with self.election.observe() as events:
@@ -223,14 +243,16 @@ class Node:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Run one of three PostgreSQL nodes.")
-    parser.add_argument("name", choices=REPLICAS, help="the candidate's ID")
+    parser = argparse.ArgumentParser(description="Run a PostgreSQL node.")
+    parser.add_argument("name", help="the candidate's ID, as in the election's list of replicas")
     parser.add_argument("address", help="HOST:PORT for PostgreSQL, on loopback")
     parser.add_argument("directory", type=Path, help="where to keep the data and PostgreSQL's log")
     options = parser.parse_args()
+    if not re.fullmatch(NAME, options.name):
+        parser.error(f"the name must be up to 40 lowercase letters, digits, - and _, got {options.name!r}")
     logging.basicConfig(level=logging.INFO, format=f"%(asctime)s {options.name}: %(message)s")
 
-    with tenure.Client(ttl=TTL_SECONDS) as client:
+    with tenure.Client(ttl=TTL_SECONDS, timeout=CALL_SECONDS_MAX) as client:
         node = Node(options.name, options.address, options.directory.resolve(), client)
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, lambda *_: node.stop())

@@ -64,8 +64,8 @@ class Server:
         self.process = self.spawn("postgres", "-D", "data", *addresses, *SETTINGS)
 
     def configure(self, primary: str = "", standbys: str = "nobody") -> None:
-        """Set the primary to stream from, and the name of the standbys that can complete a commit."""
-        settings = f"primary_conninfo = '{primary}'\nsynchronous_standby_names = 'ANY 1 ({standbys})'\n"
+        """Set the primary to stream from, and the standbys that a commit waits for."""
+        settings = f"primary_conninfo = '{primary}'\nsynchronous_standby_names = '{standbys}'\n"
         self.write("data/postgresql.auto.conf", settings)
         if self.process is not None:
             self.process.send_signal(signal.SIGHUP)
@@ -85,10 +85,10 @@ class Server:
         script = 'for pid in $(pgrep -x "$0"); do [ /proc/$pid/cwd -ef "$1" ] && kill -KILL $pid; done; true'
         self.run("sh", "-c", script, program, folder)
 
-    def query(self, sql: str, conninfo: str = "") -> list[int]:
+    def query(self, sql: str, conninfo: str = "", timeout: float = QUERY_SECONDS_MAX) -> list[int]:
         """Return the integers that a statement selects, by default from this node's server."""
         conninfo = conninfo or f"host='{self.directory}' port={self.port}"
-        output = self.run("psql", "-XqAt", "-F", " ", "-c", sql, conninfo, timeout=QUERY_SECONDS_MAX)
+        output = self.run("psql", "-XqAt", "-F", " ", "-c", sql, conninfo, timeout=timeout)
         return [int(value) for value in output.split()]
 
     def write(self, name: str, text: str) -> None:

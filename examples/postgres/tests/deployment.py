@@ -1,4 +1,4 @@
-"""A Tenure cluster and three nodes of an example on loopback, and the means to break them."""
+"""A Tenure cluster and the nodes of an example on loopback, and the means to break them."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ import psutil
 import psycopg
 import tenure
 from launcher import Members, free_ports, post
+from relay import Relay
 
 LSN_BITS = 46
 PATIENCE_SECONDS = 120
@@ -52,14 +53,16 @@ class Node(ABC):
     #: The name of the database's processes.
     program: str
 
-    def __init__(self, number: int, port: int, home: Path, environment: dict[str, str]) -> None:
+    def __init__(self, number: int, port: int, home: Path, environment: dict[str, str], relay: Relay) -> None:
         self.name = f"n{number}"
         self.host = f"127.0.0.{10 + number}"
         self.port = port
         self.directory = home / self.name
         self.log = home / f"{self.name}.log"
         self.command = [self.script, self.name, f"{self.host}:{port}", self.directory]
-        self.environment = environment
+        #: The node's connections to Tenure pass through this.
+        self.relay = relay
+        self.environment = {**environment, "TENURE_ENDPOINTS": relay.endpoints}
         self.agent: psutil.Popen | None = None
 
     def start(self) -> None:
@@ -110,6 +113,11 @@ class Node(ABC):
             self.agent.wait()
             self.agent = None
 
+    @classmethod
+    def connect_to_any(cls, _nodes: list[Node]) -> tuple[Node, Any] | None:
+        """Let the database's client find the primary, if it can. Return the node and the connection."""
+        return None
+
     @abstractmethod
     def connect(self) -> contextlib.AbstractContextManager[Any]:
         """Open a client's connection."""
@@ -157,7 +165,11 @@ class Deployment:
         self.dns_hosts = ["127.0.0.1", "127.0.0.2", "127.0.0.3"][:members]
         path = f"{server.parent}:{os.environ['PATH']}"
         self.environment = {**os.environ, "TENURE_ENDPOINTS": self.members.endpoints, "PATH": path}
-        self.nodes = [kind(number, port, home, self.environment) for number in (1, 2, 3)]
+        self.all_nodes = [
+            kind(number, port, home, self.environment, Relay(self.members.ports)) for number in range(1, 6)
+        ]
+        #: Those in the election's list.
+        self.nodes = self.all_nodes[:3]
         self.client = tenure.Client(self.members.endpoints)
         self.election = self.client.election(self.name)
 
@@ -166,6 +178,7 @@ class Deployment:
             self.start_member(number)
         self.members.wait()
 
+        self.list_replicas()
         for node in self.nodes:
             node.start()
 
@@ -173,7 +186,7 @@ class Deployment:
         self.members.start(number, listen_dns=f"{self.dns_hosts[number]}:{self.dns_port}")
 
     def close(self) -> None:
-        for node in self.nodes:
+        for node in self.all_nodes:
             node.kill()
         self.client.close()
         self.members.close()
@@ -187,8 +200,9 @@ class Deployment:
         assert result.returncode == status, result
         return result.stdout + result.stderr
 
-    def set_policy(self, *flags: str) -> None:
-        self.tenure("policy", "election", self.name, *flags)
+    def list_replicas(self, *flags: str) -> None:
+        replicas = ",".join(node.name for node in self.nodes)
+        self.tenure("policy", "election", self.name, "--replicas", replicas, *flags)
 
     def wait_for_lone_report(self, node: Node) -> None:
         """Wait until the election is vacant, with the final rank of this node only."""
@@ -201,28 +215,28 @@ class Deployment:
         wait_for(f"a vacancy with the report of {node.name}", has_reported)
 
     def node(self, name: str) -> Node:
-        return next(node for node in self.nodes if node.name == name)
+        return next(node for node in self.all_nodes if node.name == name)
 
     def standbys(self) -> list[Node]:
         """Return the waiting candidates, in the order in which they would be elected."""
         return [self.node(one.id) for one in self.election.candidates()]
 
     def wait_until_complete(self) -> Node:
-        """Wait for a primary with two standbys that stream and are eligible, and return the primary."""
+        """Wait for a primary whose listed standbys all stream and are eligible, and return the primary."""
 
         def primary() -> Node | None:
             leader = self.election.leader()
             candidates = self.election.candidates()
-            if leader is None or len(candidates) != 2:
+            if leader is None or len(candidates) != len(self.nodes) - 1:
                 return None
             # A standby with a rank of an earlier term may still be about to report its restart.
             if any(one.ineligible or one.rank >> LSN_BITS < leader.epoch for one in candidates):
                 return None
 
             node = self.node(leader.id)
-            return node if node.count_standbys() == 2 else None
+            return node if node.count_standbys() == len(candidates) else None
 
-        return wait_for("a primary with two standbys", primary)
+        return wait_for("a primary with all standbys", primary)
 
     def resolve_primary(self) -> Node | None:
         """Return the node at the address of the election's DNS name."""
@@ -235,4 +249,4 @@ class Deployment:
             address = resolver.resolve(f"{name}.leader.tenure.", "A", lifetime=2)[0].address
         except dns.exception.DNSException:
             return None
-        return next(node for node in self.nodes if node.host == address)
+        return next(node for node in self.all_nodes if node.host == address)

@@ -1,6 +1,6 @@
 """Breaks an example while clients write. The tests of PostgreSQL and Redis share this.
 
-After each fault, there must be a primary with two standbys again, which the client with the DNS name
+After each fault, there must be a primary with all standbys again, which the client with the DNS name
 reaches. No acknowledged row may be lost, and two nodes may never acknowledge writes at once.
 """
 
@@ -78,7 +78,7 @@ def main(kind: type[Node], scenarios: list[Scenario], quick: list[Scenario]) -> 
     try:
         run(deployment, writers, chosen, options.rounds)
     except BaseException:
-        for node in deployment.nodes:
+        for node in filter(lambda node: node.log.exists(), deployment.all_nodes):
             subprocess.run(["tail", "--verbose", "--lines=20", node.log], check=False)
         print(f"failed; the data and logs stay in {home}", flush=True)
         raise

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import time
 from collections.abc import Callable
@@ -16,6 +17,9 @@ from failover import main
 from scenarios import hold_back, wait_for_successor
 from writers import Writers
 
+#: Longer than the TTL. TENURE_OUTAGE_SECONDS replaces it.
+OUTAGE_SECONDS = float(os.environ.get("TENURE_OUTAGE_SECONDS", "10"))
+
 
 class Postgres(Node):
     election = "db/main"
@@ -26,6 +30,13 @@ class Postgres(Node):
         return psycopg.connect(
             host=self.host, port=self.port, user="postgres", autocommit=True, connect_timeout=2
         )
+
+    @classmethod
+    def connect_to_any(cls, nodes: list[Node]) -> tuple[Node, Any]:
+        hosts = ",".join(f"{node.host}:{node.port}" for node in nodes)
+        options = "target_session_attrs=read-write&connect_timeout=2"
+        connection = psycopg.connect(f"postgresql://postgres@{hosts}/postgres?{options}", autocommit=True)
+        return next(node for node in nodes if node.host == connection.info.host), connection
 
     def select(self, sql: str, *parameters: object) -> list[Any]:
         """Return the first column of a query's result."""
@@ -50,7 +61,7 @@ class Postgres(Node):
 
     def count_standbys(self) -> int:
         # The view hides the priority of a copy until that has flushed a segment, so compare the names.
-        is_named = "strpos(current_setting('synchronous_standby_names'), '(' || application_name || ')') > 0"
+        is_named = "strpos(current_setting('synchronous_standby_names'), quote_ident(application_name)) > 0"
         return len(
             self.select(f"SELECT pid FROM pg_stat_replication WHERE state = 'streaming' AND {is_named}")
         )
@@ -199,7 +210,104 @@ def stall_replay(deployment: Deployment, writers: Writers, primary: Postgres) ->
     return scenarios.kill_primary(deployment, writers, deployment.wait_until_complete())
 
 
+def stop_tenure(deployment: Deployment, writers: Writers, primary: Postgres) -> float:
+    """Kill all members for a while. No commit may fail meanwhile. Returns the gap at their return."""
+    epoch = deployment.election.leader().epoch
+    writers.wait_for_row("a write", lambda row: row.client == "hosts" and row.epoch == epoch)
+    began = time.monotonic()
+    deployment.members.close()
+    time.sleep(OUTAGE_SECONDS)
+
+    ended = time.monotonic()
+    writers.wait_for_row("a write at the end", lambda row: row.client == "hosts" and row.sent > ended)
+    failed = [client for client, at in writers.failures if at > began and client in ("hosts", primary.name)]
+    assert not failed, f"commits of {failed} have failed during the outage"
+
+    for number in range(len(deployment.members.names)):
+        deployment.start_member(number)
+    deployment.members.wait()
+    return gap_until_next_term(writers, epoch)
+
+
+def cut_off_from_tenure(deployment: Deployment, writers: Writers, primary: Postgres) -> float:
+    """Cut only the primary off from Tenure. It must stop by itself once its standbys have left."""
+    epoch = deployment.election.leader().epoch
+    postmaster = primary.database()[0]
+    primary.relay.is_open.clear()
+
+    gap = gap_until_next_term(writers, epoch)
+    wait_for("the former primary to stop", lambda: not postmaster.is_running())
+    primary.relay.is_open.set()
+    return gap
+
+
+def cut_off_from_all(deployment: Deployment, writers: Writers, primary: Postgres) -> float:
+    """Cut the primary off from Tenure and from its standbys, but not from its clients."""
+    for standby in deployment.standbys():
+        primary.hold_back(standby)
+    return cut_off_from_tenure(deployment, writers, primary)
+
+
+def kill_for_hosts(deployment: Deployment, writers: Writers, primary: Postgres) -> float:
+    """Kill the primary. Returns the gap for the client whose connection string lists all hosts."""
+    epoch = deployment.election.leader().epoch
+    primary.kill()
+    gap = gap_until_next_term(writers, epoch)
+    primary.start()
+    return gap
+
+
+def grow_and_shrink(deployment: Deployment, writers: Writers, primary: Postgres) -> float:
+    """Go from three nodes to five and back by the guide. Among five, lose the primary and a standby."""
+    for node in [node for node in deployment.all_nodes if node not in deployment.nodes]:
+        node.start()
+        wait_for(f"the copy of {node.name}", lambda node=node: node.select("SELECT epoch FROM tenure_term"))
+        change_list(deployment, writers, [*deployment.nodes, node])
+
+    # Only the standby that survives with the lagging ones has all rows.
+    lost, _, *lagging = deployment.standbys()
+    for standby in lagging:
+        hold_back(writers, primary, standby)
+    epoch = deployment.election.leader().epoch
+    lost.pause()
+    primary.kill()
+    lost.kill()
+    gap = gap_until_next_term(writers, epoch)
+    primary.start()
+    lost.start()
+
+    for _ in range(2):
+        deployment.wait_until_complete()
+        removed = deployment.standbys()[0]
+        removed.destroy()
+        change_list(deployment, writers, [node for node in deployment.nodes if node is not removed])
+    return gap
+
+
+def change_list(deployment: Deployment, writers: Writers, nodes: list[Node]) -> None:
+    """Set the list, and wait for a commit that a majority of it has acknowledged."""
+    deployment.nodes = nodes
+    deployment.list_replicas()
+    primary = deployment.wait_until_complete()
+
+    def is_in_force() -> bool:
+        (names,) = primary.select("SHOW synchronous_standby_names")
+        return names.startswith(f"ANY {len(nodes) // 2} ") and names.count("term") == len(nodes) - 1
+
+    wait_for("the primary to use the list", is_in_force)
+    changed = time.monotonic()
+    writers.wait_for_row("a commit under the list", lambda row: row.sent > changed)
+
+
+def gap_until_next_term(writers: Writers, epoch: int) -> float:
+    """Return how long the client with all hosts could not commit between a term and the next one."""
+    first = writers.wait_for_row("a later term", lambda row: row.client == "hosts" and row.epoch > epoch)
+    earlier = (row for row in writers.rows if row.client == "hosts" and row.epoch <= epoch)
+    return first.acknowledged - max(row.acknowledged for row in earlier)
+
+
 if __name__ == "__main__":
     quick = [scenarios.kill_during_copy, scenarios.switch_over]
     own = [crash_database, kill_two_nodes, kill_agent, outrun_standby, lose_standbys, stall_replay]
-    main(Postgres, [*scenarios.SHARED, *own], [*quick, crash_database, kill_two_nodes])
+    outages = [stop_tenure, cut_off_from_tenure, cut_off_from_all, kill_for_hosts, grow_and_shrink]
+    main(Postgres, [*scenarios.SHARED, *own, *outages], [*quick, crash_database, kill_two_nodes, stop_tenure])

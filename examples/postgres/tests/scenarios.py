@@ -169,25 +169,19 @@ def switch_to_lagging(deployment: Deployment, writers: Writers, primary: Node) -
 def retire_election(deployment: Deployment, writers: Writers, _primary: Node) -> float:
     """Delete the terms and the quorum while the agents are paused, and repair that as the guide says."""
     election = deployment.election
-    # The terms that the nodes refuse must not suffice to reach the former epoch.
-    while (epoch := election.leader().epoch) < 6:
-        deployment.tenure("transfer", deployment.name, "--to", deployment.standbys()[0].name)
-        deployment.wait_until_complete()
-
+    epoch = election.leader().epoch
     began = time.monotonic()
     paused = [process for node in deployment.nodes for process in node.pause_agent()]
     wait_for("the sessions to expire", lambda: not election.candidates() and not election.leader())
     deployment.tenure("retire", "election", deployment.name)
     send_signal(paused, signal.SIGCONT)
+    wait_for("the nodes to stand", lambda: len(election.candidates()) == len(deployment.nodes))
+
+    deployment.list_replicas()
     complaint = f"has seen epoch {epoch};"
     wait_for("all nodes to say so", lambda: all(complaint in one.log.read_text() for one in deployment.nodes))
 
-    deployment.set_policy("--replicas", "n1,n2,n3", "--quorum", "1", "--required-label", "repair=yes")
-    elect = ["elect", deployment.name, "--id", "n1", "--label", "repair=yes", "--rank-command", "echo 0"]
-    reached = 0
-    while reached <= epoch:
-        reached = int(deployment.tenure(*elect, "--", "printenv", "TENURE_EPOCH").split()[0])
-    deployment.set_policy("--quorum", "2", "--no-required-labels")
+    deployment.list_replicas("--after-epoch", str(epoch))
     return (
         writers.wait_for_row("a write after the repair", lambda row: row.epoch > epoch).acknowledged - began
     )

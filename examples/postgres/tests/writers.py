@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import math
 import threading
@@ -30,30 +29,42 @@ class Row:
 
 
 class Writers:
-    """One client per node, which ignores the election, and one that uses the primary's DNS name."""
+    """One client per node, which ignores the election, one with the primary's DNS name, and one with all hosts."""
 
     def __init__(self, deployment: Deployment) -> None:
         self.deployment = deployment
         self.rows: list[Row] = []
+        #: The client and the time of each connection that has failed.
+        self.failures: list[tuple[str, float]] = []
         self.ids = itertools.count()
         self.stopped = threading.Event()
 
     def start(self, primary: Node) -> None:
         primary.prepare()
-        for client in ("dns", *(node.name for node in self.deployment.nodes)):
+        for client in ("dns", "hosts", *(node.name for node in self.deployment.all_nodes)):
             threading.Thread(target=self.keep_writing, args=(client,), daemon=True).start()
 
     def keep_writing(self, client: str) -> None:
         while not self.stopped.wait(RETRY_PAUSE_SECONDS):
-            node = self.deployment.resolve_primary() if client == "dns" else self.deployment.node(client)
-            if node is None:
-                continue
+            try:
+                if found := self.connect(client):
+                    self.write_on(client, *found)
+            except UNAVAILABLE:
+                self.failures.append((client, time.monotonic()))
 
-            with contextlib.suppress(*UNAVAILABLE), node.connect() as connection:
-                while not self.stopped.wait(WRITE_PAUSE_SECONDS):
-                    # The DNS name may have led to a former primary, so resolve it again.
-                    if not self.write(client, node, connection) and client == "dns":
-                        break
+    def connect(self, client: str) -> tuple[Node, Any] | None:
+        nodes = self.deployment.all_nodes
+        if client == "hosts":
+            return nodes[0].connect_to_any(nodes)
+        node = self.deployment.resolve_primary() if client == "dns" else self.deployment.node(client)
+        return (node, node.connect()) if node and node.agent else None
+
+    def write_on(self, client: str, node: Node, opened: Any) -> None:
+        with opened as connection:
+            while not self.stopped.wait(WRITE_PAUSE_SECONDS):
+                # The search may have led to a former primary, so repeat it.
+                if not self.write(client, node, connection) and client != node.name:
+                    break
 
     def write(self, client: str, node: Node, connection: Any) -> bool:
         """Insert a row, and return whether the node has acknowledged it."""
