@@ -142,11 +142,27 @@ async def failing_work(seconds: int, codes: set[str], cell: Cell) -> None:
     await cell.led_by(await cell.stand(LONG_TTL))
 
 
+async def declines_without_quorum(cell: Cell) -> None:
+    """A library's loop with a final-rank function does not lead alone, and says that it stands again."""
+    async for _ in attempts("stuck", "the candidate never stood"):
+        election = await cell.call("leader", detail=True)
+        require(election.get("vacant"), "wrong-result", "a final rank was elected without a quorum")
+        if candidates := election.get("candidates"):
+            break
+    require(candidates[0].get("stands_again"), "wrong-result", "the loop does not declare that it returns")
+
+
 async def quorum(cell: Cell) -> None:
     """A lone candidate waits, and in each vacancy the greatest final rank beats the priority."""
     clients = [await cell.client(cell.kind, LONG_TTL) for _ in range(2)]
-    await cell.call("policy", set={"replicas": {"ids": [client.name for client in clients]}})
+    policy = {"replicas": {"ids": [client.name for client in clients]}}
+    if cell.kind == "cli":
+        await cell.call("policy", set=policy)
     behind = cell.stand_with(clients[0], priority=10, final_rank=5)
+    if cell.kind != "cli":
+        await declines_without_quorum(cell)
+        await cell.call("policy", set=policy)
+
     async for _ in attempts("stuck", "the lone candidate never reported its final rank"):
         election = await cell.call("leader", detail=True)
         require(election.get("vacant"), "wrong-result", "a lone candidate was elected")

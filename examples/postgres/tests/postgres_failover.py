@@ -257,14 +257,15 @@ def kill_for_hosts(deployment: Deployment, writers: Writers, primary: Postgres) 
     return gap
 
 
-def grow_and_shrink(deployment: Deployment, writers: Writers, primary: Postgres) -> float:
+def grow_and_shrink(deployment: Deployment, writers: Writers, _primary: Postgres) -> float:
     """Go from three nodes to five and back by the guide. Among five, lose the primary and a standby."""
     for node in [node for node in deployment.all_nodes if node not in deployment.nodes]:
         node.start()
         wait_for(f"the copy of {node.name}", lambda node=node: node.select("SELECT epoch FROM tenure_term"))
         change_list(deployment, writers, [*deployment.nodes, node])
 
-    # Only the standby that survives with the lagging ones has all rows.
+    # Of the three that survive, only one has all rows.
+    primary = deployment.wait_until_complete()
     lost, _, *lagging = deployment.standbys()
     for standby in lagging:
         hold_back(writers, primary, standby)
