@@ -33,6 +33,7 @@ Examples:
   tenure-bench mass-expiry --leases 100000 --ttl 60 --rate 2000 --clients 64
   tenure-bench registry --instances 100000 --ttl 15 --server-pid $(pidof tenured)
   tenure-bench lock --names 1 --clients 16
+  tenure-bench lock --names 1 --readers --clients 2000
   tenure-bench login --user root:PASSWORD --clients 2000 --total 2000
   tenure-bench idle --what watchers --count 100000 --server-pid $(pidof etcd)
   tenure-bench bystander --a etcd --b tenured --jobs list,delete-prefix

@@ -4,11 +4,13 @@
 
 use std::future::Future;
 
+use bytes::Bytes;
 use tenure_proto::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 use tenure_proto::mvccpb::{Event, KeyValue};
 
 use crate::key::derived_lease;
 use crate::outage::{Cause, Outage};
+use crate::turns::Turn;
 use crate::views::Views;
 
 /// The lease id of a key that never expires.
@@ -30,6 +32,16 @@ pub trait Primitives: Clone + Send + Sync + 'static {
     /// transaction briefly so that it shares an fsync.
     fn txn_deferrable(&self, txn: TxnRequest) -> impl Future<Output = Result<TxnResponse, Failure>> + Send {
         self.txn(txn)
+    }
+
+    /// Waits until the calls that asked earlier have tried to replace `key` or, with `may_overlap`,
+    /// have proposed to. Returns `None` if the store does not order its callers.
+    fn take_turn(
+        &self,
+        _key: &Bytes,
+        _may_overlap: bool,
+    ) -> impl Future<Output = Result<Option<Box<dyn Turn>>, Failure>> + Send {
+        async { Ok(None) }
     }
 
     /// Reads a range; linearizable unless the request says otherwise.

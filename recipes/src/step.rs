@@ -15,6 +15,8 @@ use crate::primitives::{Failure, Primitives};
 pub struct Step {
     compare: Vec<Compare>,
     success: Vec<RequestOp>,
+    turn_keys: Vec<Bytes>,
+    next_value: Option<Bytes>,
 }
 
 /// Result of running a transaction.
@@ -41,6 +43,25 @@ impl Step {
     /// Requires that the key was last written at `revision`. Revision 0 requires a missing key.
     pub fn require_unchanged(&mut self, key: impl Into<Bytes>, revision: i64) {
         self.compare(key, CompareTarget::Mod, TargetUnion::ModRevision(revision));
+    }
+
+    /// Makes the step wait for its [turn](crate::turns) among the others that name this key. All steps
+    /// must name their keys in the same order.
+    pub fn require_turn(&mut self, key: Bytes) {
+        self.turn_keys.push(key);
+    }
+
+    /// Lets the next turn overlap with this one, and plan with `value` for the step's only turn key.
+    pub fn announce(&mut self, value: &impl Message) {
+        self.next_value = Some(value.encode_to_vec().into());
+    }
+
+    pub fn next_value(&self) -> Option<&Bytes> {
+        self.next_value.as_ref().filter(|_| self.turn_keys.len() == 1)
+    }
+
+    pub fn turn_keys(&self) -> &[Bytes] {
+        &self.turn_keys
     }
 
     /// Requires that the key exists with this value.

@@ -57,6 +57,7 @@ mod sweeper;
 mod token_clock;
 mod tracking;
 mod watches;
+mod write_turns;
 mod writer;
 
 use std::sync::Arc;
@@ -109,6 +110,7 @@ use listeners::ApplyListeners;
 use quota::WhenFull;
 use reconciler::{Recipe, Recipes, Reconciler};
 use token_clock::TokenClock;
+use write_turns::WriteTurns;
 
 /// Configuration of a node.
 pub struct Settings {
@@ -225,6 +227,7 @@ pub struct Node {
     pub meters: Arc<Meters>,
     pub readiness: Readiness,
     token_clock: Arc<TokenClock>,
+    write_turns: Arc<WriteTurns>,
     tasks: JoinSet<()>,
 }
 
@@ -282,6 +285,7 @@ impl Node {
 
         let mut node = Node {
             token_clock: new_token_clock(&settings, &compactor, &members),
+            write_turns: WriteTurns::new(clock.clone()),
             members,
             levels: Levels::new(view.clone(), peers.clone(), settings.feature_level_max),
             quota: new_quota(&settings, &compactor, &sweeper),
@@ -398,6 +402,7 @@ impl Node {
             authorizer: self.authorizer(),
             forfeitures: renewal::Forfeitures::default(),
             token_clock: self.token_clock.clone(),
+            write_turns: self.write_turns.clone(),
             cluster_id: self.peers.cluster().0,
         }))
     }

@@ -5,6 +5,7 @@ mod bulk_work;
 mod caller;
 mod certificates;
 mod cluster_id;
+mod crowds;
 mod discovery;
 mod dns;
 mod elections;

@@ -1,6 +1,6 @@
 //! Acquires and releases locks. Each client has its own, or all compete for a few, which measures
-//! how fast a lock passes from one holder to the next. It uses Tenure's own service if the server
-//! has it, otherwise etcd's equivalent.
+//! how fast a lock passes from one holder to the next, or how fast readers share it. It uses Tenure's
+//! own service if the server has it, otherwise etcd's equivalent.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use clap::{Args, ValueEnum};
 use tenure_proto::tenure::v1::acquire_lock_response::Outcome as Acquired;
 use tenure_proto::tenure::v1::{
-    AcquireLockRequest, AcquireLockResponse, InspectLockRequest, LockSpec, ReleaseLockRequest,
+    AcquireLockRequest, AcquireLockResponse, InspectLockRequest, LockMode, LockSpec, ReleaseLockRequest,
     ReleaseLockResponse, release_lock_response,
 };
 use tenure_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
@@ -25,6 +25,7 @@ const RELEASE: &str = "/tenure.v1.Locks/Release";
 const INSPECT: &str = "/tenure.v1.Locks/Inspect";
 const LOCK: &str = "/v3lockpb.Lock/Lock";
 const UNLOCK: &str = "/v3lockpb.Lock/Unlock";
+const OWNER_ID: &str = "bench";
 /// TTL in seconds. It is longer than any run, so that no lease needs a renewal.
 const TTL_S: i64 = 3_600;
 
@@ -33,6 +34,10 @@ pub(crate) struct Lock {
     /// Number of locks that the clients contend for; 0 gives each client its own
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=1_000_000))]
     pub(crate) names: u32,
+
+    /// Hold the locks in shared mode, which only tenure.v1.Locks has
+    #[arg(long, conflicts_with = "service")]
+    pub(crate) readers: bool,
 
     /// Lock service to use
     #[arg(long, value_enum, default_value_t = Service::Any)]
@@ -58,7 +63,7 @@ impl Lock {
         let uses_tenure_api = match self.service {
             Service::Tenure => true,
             Service::Etcd => false,
-            Service::Any => has_tenure_service(&connections[0]).await?,
+            Service::Any => self.readers || has_tenure_service(&connections[0]).await?,
         };
         let leases = lease::grant_many(session, &connections, session.load.clients, TTL_S).await?;
 
@@ -69,6 +74,7 @@ impl Lock {
             acquire: connection.method(if uses_tenure_api { ACQUIRE } else { LOCK }),
             release: connection.method(if uses_tenure_api { RELEASE } else { UNLOCK }),
             uses_tenure_api,
+            mode: if self.readers { LockMode::Shared } else { LockMode::Exclusive },
             name: format!("bench-lock-{}", index % lock_count),
             lease: leases[index],
             is_held: held_flags[index % lock_count].clone(),
@@ -77,7 +83,8 @@ impl Lock {
         let measured = session.drive("lock", callers).await?;
         lease::revoke_many(session, &connections, leases).await?;
 
-        let name = if self.names == 0 { "lock".to_owned() } else { format!("lock-on-{lock_count}") };
+        let kind = if self.readers { "readers" } else { "lock" };
+        let name = if self.names == 0 { kind.to_owned() } else { format!("{kind}-on-{lock_count}") };
         let mut outcome = Outcome::from_requests(session, name, measured);
         outcome.unit = "holds";
         Ok(outcome)
@@ -98,6 +105,7 @@ struct Locker {
     acquire: Method,
     release: Method,
     uses_tenure_api: bool,
+    mode: LockMode,
     name: String,
     lease: i64,
     /// A caller in this program holds the lock, so the server must not grant it to another one.
@@ -113,11 +121,11 @@ impl Caller for Locker {
 impl Locker {
     /// Acquires the lock through `tenure.v1.Locks`, checks mutual exclusion, and releases it.
     async fn cycle_tenure_lock(&mut self) -> Result<&'static str, Failure> {
-        let spec = LockSpec { name: self.name.clone(), ..LockSpec::default() };
+        let spec = LockSpec { name: self.name.clone(), mode: self.mode.into(), ..LockSpec::default() };
         let request = AcquireLockRequest {
             locks: vec![spec],
             session_id: self.lease,
-            owner_id: "bench".to_owned(),
+            owner_id: OWNER_ID.to_owned(),
             ..AcquireLockRequest::default()
         };
         let response: AcquireLockResponse = decode(self.acquire.call(&request).await?)?;
@@ -125,10 +133,16 @@ impl Locker {
             return Err(Failure::wrong_response(format!("the lock was not granted: {response:?}")));
         };
 
-        self.check_exclusive().await?;
-
-        let request =
+        let mut request =
             ReleaseLockRequest { name: self.name.clone(), token: grant.token, ..Default::default() };
+        if self.mode == LockMode::Exclusive {
+            self.check_exclusive().await?;
+        } else {
+            // As in the libraries, naming the owner saves a search among the holders.
+            request.session_id = self.lease;
+            request.owner_id = OWNER_ID.to_owned();
+        }
+
         let response: ReleaseLockResponse = decode(self.release.call(&request).await?)?;
         match response.outcome() {
             release_lock_response::Outcome::Released => Ok("hold"),

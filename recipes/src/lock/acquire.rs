@@ -2,6 +2,7 @@
 //! call with the same identity already did so, its current state is returned.
 
 use std::borrow::Cow;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use prost::Message;
@@ -25,6 +26,7 @@ use crate::reads::{Freshness, Reads};
 use crate::refusal::{Error, Reason, Refusal};
 use crate::step::{Step, TxnOutcome};
 use crate::tracking::slot::{Slot, SlotKeys};
+use crate::turns::Turns;
 
 /// Number of attempts whose transaction may be deferred. The first may find a stale state; a caller
 /// that also loses the second has waited long enough.
@@ -63,33 +65,43 @@ pub async fn acquire<P: Primitives>(
     request: LockRequest,
     queue: bool,
 ) -> Result<Acquired, Error> {
-    acquire_checked(primitives, root, &request.checked()?, queue).await
+    let is_cancelled = AtomicBool::new(false);
+    acquire_checked(primitives, root, &request.checked()?, queue, &is_cancelled).await
 }
 
 /// Acquires like [`acquire`], with a request that [`LockRequest::checked`] has returned.
+///
+/// Once `is_cancelled` is set, the call starts no further attempt to acquire. It returns what its
+/// earlier attempts have achieved, or else fails as an ended acquisition.
 pub async fn acquire_checked<P: Primitives>(
     primitives: &P,
     root: &Root,
     request: &LockRequest,
     queue: bool,
+    is_cancelled: &AtomicBool,
 ) -> Result<Acquired, Error> {
     debug_assert!((1..=super::request::LOCKS_MAX).contains(&request.locks.len()));
     debug_assert!(request.locks.is_sorted_by(|a, b| a.name < b.name));
-    let call = Call { primitives, root, queue };
+    let mut call = Call { primitives, root, queue, is_cancelled: false, turns: Turns::overlapping() };
 
     for attempt in 0..ATTEMPTS_MAX {
+        call.is_cancelled = attempt > 0 && is_cancelled.load(Ordering::Relaxed);
+        if call.is_cancelled {
+            call.turns.pass();
+        }
+
         // The first attempt saves a linearizable read; its transaction detects a stale state.
-        let freshness = if attempt == 0 { Freshness::Serializable } else { Freshness::Linearizable };
+        let freshness = if attempt == 0 { Freshness::Serializable } else { call.turns.next_freshness() };
         let urgency = if attempt < DEFERRABLE_ATTEMPTS { Urgency::Deferrable } else { Urgency::Immediate };
         match call.try_acquire(request, freshness, urgency).await {
             Ok(Attempt::Done(acquired)) => return Ok(acquired),
             Ok(Attempt::Retry) => {}
-            // A full store or queue refuses only new requests, and the first attempt cannot tell
+            // A full store or queue refuses only new requests, and a serializable read cannot tell
             // whether this one is a repetition.
             Err(
                 Error::Failed(Failure::Exhausted(_))
                 | Error::Refused(Refusal { reason: Reason::QueueFull, .. }),
-            ) if attempt == 0 => {}
+            ) if freshness == Freshness::Serializable => call.turns.pass(),
             Err(error) => return Err(error),
         }
     }
@@ -100,6 +112,8 @@ struct Call<'a, P> {
     primitives: &'a P,
     root: &'a Root,
     queue: bool,
+    is_cancelled: bool,
+    turns: Turns,
 }
 
 /// Scheduling of the transaction that joins a queue.
@@ -134,7 +148,7 @@ impl<P: Primitives> Call<'_, P> {
     /// Reads the locks, then grants them, joins their queues, or resumes an earlier call. Rare
     /// branches are boxed, to keep the future for a free lock small.
     async fn try_acquire(
-        &self,
+        &mut self,
         request: &LockRequest,
         freshness: Freshness,
         urgency: Urgency,
@@ -150,9 +164,19 @@ impl<P: Primitives> Call<'_, P> {
         // transaction, whose conditions detect staleness.
         if freshness == Freshness::Serializable {
             if used_id_error.is_some() {
+                self.turns.pass();
                 return Ok(Attempt::Retry);
             }
             if in_use {
+                if let Ok(request) = resolve_capacities(request, &snapshot)
+                    && self.first_unavailable(&request, &snapshot).await?.is_none()
+                {
+                    return self.grant(step, &request, &snapshot).await;
+                }
+                // Of the calls that must wait, only the one that opens a queue replaces the record.
+                if !self.queue || snapshot.locks.iter().all(|lock| !lock.stored.record.line.is_empty()) {
+                    self.turns.pass();
+                }
                 return self.enqueue_behind(step, request, &snapshot).await;
             }
         }
@@ -162,7 +186,11 @@ impl<P: Primitives> Call<'_, P> {
             return Box::pin(self.resume_tracked(request, &snapshot, error)).await;
         }
         if snapshot.owner_has_keys && in_use {
+            self.turns.pass();
             return Box::pin(self.resume(request, snapshot.revision)).await;
+        }
+        if self.is_cancelled {
+            return Err(Refusal::acquisition_ended().into());
         }
 
         let request = &*resolve_capacities(request, &snapshot)?;
@@ -198,6 +226,9 @@ impl<P: Primitives> Call<'_, P> {
         for lock in &mut locks {
             lock.stored =
                 StoredRecord::decode(std::mem::take(&mut lock.stored.key), found.take_one().as_ref())?;
+            if freshness == Freshness::Serializable {
+                lock.stored.anticipate(&self.turns);
+            }
             let policy_kv = found.take_one();
             lock.policy = decode_policy(policy_kv.as_ref())?;
             lock.policy_revision = policy_kv.map_or(0, |kv| kv.mod_revision);
@@ -331,7 +362,7 @@ impl<P: Primitives> Call<'_, P> {
 
     /// Adds the grants of all requested locks to `step` and commits it.
     async fn grant(
-        &self,
+        &mut self,
         step: Step,
         request: &LockRequest,
         snapshot: &Snapshot,
@@ -357,7 +388,7 @@ impl<P: Primitives> Call<'_, P> {
             plan.write_grant(&request.owner, spec, template.clone(), &request.labels, ORIGINAL);
         }
 
-        let result = plan.finish().run(self.primitives).await;
+        let result = self.turns.run(plan.finish(), self.primitives).await;
         Ok(committed_revision(result, request)?.map(|revision| {
             let grant = |spec| grant_message(self.root, &request.owner, spec, ORIGINAL, revision);
             Acquired::Granted { grants: request.locks.iter().map(grant).collect(), revision }
@@ -367,7 +398,7 @@ impl<P: Primitives> Call<'_, P> {
     /// Joins the queues or reports [`Acquired::Busy`], because the lock at `index` is unavailable.
     /// If an overdue transition changes the lock first, returns [`Attempt::Retry`] instead.
     async fn handle_unavailable(
-        &self,
+        &mut self,
         step: Step,
         request: &LockRequest,
         snapshot: &Snapshot,
@@ -384,6 +415,7 @@ impl<P: Primitives> Call<'_, P> {
         let behind_waiters = record.holders > 0 && self.has_waiters(spec, lock, revision).await?;
         let freshness = Freshness::AtLeast(revision);
         if !behind_waiters && is_overdue(self.primitives, self.root, &spec.name, record, freshness).await? {
+            self.turns.pass();
             let changed =
                 run_due_transitions(self.primitives, self.root, &spec.name, request.unix_ms).await?;
             if changed {
@@ -406,7 +438,7 @@ impl<P: Primitives> Call<'_, P> {
     /// The snapshot may be stale, so the transaction verifies the policy, and that the new entry is
     /// the last. Returns [`Attempt::Retry`] for any other request or state of the lock.
     async fn enqueue_behind(
-        &self,
+        &mut self,
         mut step: Step,
         request: &LockRequest,
         snapshot: &Snapshot,
@@ -428,7 +460,7 @@ impl<P: Primitives> Call<'_, P> {
     /// Adds a queue entry for each requested lock to `step` and commits it. Fails if a queue is
     /// full.
     async fn enqueue(
-        &self,
+        &mut self,
         mut step: Step,
         request: &LockRequest,
         snapshot: &Snapshot,
@@ -477,8 +509,11 @@ impl<P: Primitives> Call<'_, P> {
         }
 
         let result = match urgency {
-            Urgency::Deferrable => step.run_deferrable(self.primitives).await,
-            Urgency::Immediate => step.run(self.primitives).await,
+            Urgency::Deferrable => {
+                self.turns.pass();
+                step.run_deferrable(self.primitives).await
+            }
+            Urgency::Immediate => self.turns.run(step, self.primitives).await,
         };
         Ok(committed_revision(result, request)?.map(|revision| {
             Acquired::Queued(QueuePlace { owner: owner.clone(), locks: queued.locks, number, revision })
@@ -498,6 +533,7 @@ fn open_queue(step: &mut Step, keys: &Keys<'_>, stored: &StoredRecord, spec: &Lo
         record.capacity = spec.capacity;
     }
 
+    step.require_turn(stored.key.clone());
     step.require_unchanged(keys.state(), stored.mod_revision);
     step.put(keys.state(), &record, NO_LEASE);
 }

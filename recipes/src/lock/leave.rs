@@ -18,6 +18,7 @@ use crate::reads::{Freshness, Reads, decode};
 use crate::refusal::Error;
 use crate::step::{Step, TxnOutcome};
 use crate::tracking::{self, revocation};
+use crate::turns::Turns;
 
 /// Releases the grant with this token and no other. Returns the revision, or `None` if the grant
 /// had already ended. `owner` must match the holder, and saves a search if it is complete.
@@ -160,13 +161,15 @@ impl<P: Primitives> Call<'_, P> {
     async fn run(&self) -> Result<Option<i64>, Error> {
         let mut freshness = Freshness::Serializable;
         let mut maybe_committed = false;
+        let mut turns = Turns::overlapping();
 
         for _ in 0..ATTEMPTS_MAX {
-            let (stored, revision) = StoredRecord::read(self.primitives, &self.keys(), freshness).await?;
+            let (mut stored, revision) = StoredRecord::read(self.primitives, &self.keys(), freshness).await?;
             let optimistic = freshness == Freshness::Serializable;
             let Some(held) = self.find(&stored, optimistic, Freshness::AtLeast(revision)).await? else {
                 // Only a linearizable read proves that the grant has ended.
                 if optimistic {
+                    turns.pass();
                     freshness = Freshness::Linearizable;
                     continue;
                 }
@@ -177,8 +180,12 @@ impl<P: Primitives> Call<'_, P> {
                 return Ok(maybe_committed.then_some(revision));
             };
 
+            // A downgrade keeps the token, so only the record's revision proves that a grant is exclusive.
+            if held.holding.mode() != LockMode::Exclusive {
+                stored.anticipate(&turns);
+            }
             let (step, needs_reconcile) = self.plan(stored, &held, Freshness::AtLeast(revision)).await?;
-            match step.run(self.primitives).await {
+            match turns.run(step, self.primitives).await {
                 Ok(TxnOutcome::Committed(revision)) => {
                     if needs_reconcile {
                         // Boxed, to keep the future of every other release small.
@@ -192,7 +199,7 @@ impl<P: Primitives> Call<'_, P> {
                 Err(Failure::LeaseUnknown) => {}
                 Err(failure) => return Err(failure.into()),
             }
-            freshness = Freshness::Linearizable;
+            freshness = turns.next_freshness();
         }
         Err(contention_error(self.name).into())
     }

@@ -12,7 +12,8 @@
 //! `line` is the position up to which the queue has been served. The following conditions make a
 //! transition safe although the state may change between read and transaction:
 //!
-//! - A change of the lock's record requires that the record is still the one that was read.
+//! - A change of the lock's record requires that the record is still the one that was read, or
+//!   has the value that was [expected](StoredRecord::anticipate).
 //! - Removing waiters requires that no waiter precedes them, counted from `line`.
 //! - Joining the queue requires that `line` has not passed the new position, and that the lock is
 //!   still taken.
@@ -31,7 +32,7 @@ use tenure_proto::tenure::v1::{
 };
 
 use super::keys::{Keys, ORIGINAL, Owner};
-use super::records::{QueueEntry, StoredRecord, encode_holding, read_waiters};
+use super::records::{QueueEntry, StoredRecord, encode_holding, is_only_counted, read_waiters};
 use super::request::{admits, exceeds_capacity};
 use crate::key::Root;
 use crate::planted::{self, Bug};
@@ -353,14 +354,27 @@ impl<'a, P: Primitives> Plan<'a, P> {
         if let Some(head) = &blocked {
             record.line.clone_from(&head.number);
         }
-        if record == stored.record {
+
+        // A waiter that replaces a holder may leave the record as it is, but only one call can admit it.
+        let is_changed = record != stored.record;
+        if is_changed || removed > 0 {
+            self.step.require_turn(stored.key.clone());
+        }
+        if !is_changed {
             return;
         }
 
         let head = blocked.as_ref();
         let no_others = closes_queue || bypasses_queue;
         self.require_queue_order(&keys, &stored.record.line, removed_waiters, head, no_others);
-        self.step.require_unchanged(stored.key.clone(), stored.mod_revision);
+        if stored.is_expected {
+            self.step.require_value(stored.key.to_vec(), &stored.record);
+        } else {
+            self.step.require_unchanged(stored.key.clone(), stored.mod_revision);
+        }
+        if is_only_counted(&record) {
+            self.step.announce(&record);
+        }
 
         let idle = record.holders == 0 && record.line.is_empty() && record.delay_lease == 0;
         if !idle {

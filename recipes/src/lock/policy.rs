@@ -14,6 +14,7 @@ use crate::primitives::{Failure, NO_LEASE, Primitives};
 use crate::reads::{Freshness, Reads};
 use crate::refusal::{Error, Reason};
 use crate::step::{Step, TxnOutcome};
+use crate::turns::Turns;
 
 /// Start time of the grants that follow from a new policy, whose caller passes no time.
 const UNKNOWN_UNIX_MS: i64 = 0;
@@ -47,6 +48,7 @@ pub async fn set_policy<P: Primitives>(
         primitives.check_space(name.len()).await?;
     }
 
+    let mut turns = Turns::default();
     for _ in 0..ATTEMPTS_MAX {
         let mut plan = Plan::new(primitives, root, UNKNOWN_UNIX_MS);
         let keys = Keys::new(root, name);
@@ -70,7 +72,7 @@ pub async fn set_policy<P: Primitives>(
         }
 
         write_policy(plan.step(), root, name, policy);
-        let outcome = plan.finish().run(primitives).await;
+        let outcome = turns.run(plan.finish(), primitives).await;
         match outcome {
             Ok(TxnOutcome::Committed(revision)) => {
                 if resizes {

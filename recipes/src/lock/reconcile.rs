@@ -19,6 +19,7 @@ use crate::reads::{Freshness, Reads};
 use crate::session;
 use crate::step::{Step, TxnOutcome};
 use crate::tracking::revocation::remaining_s;
+use crate::turns::Turns;
 
 /// Number of successive grants after which a call leaves the rest of the queue to the reconciler, so
 /// that its duration does not grow with the queue.
@@ -82,6 +83,7 @@ async fn run_transitions_for<P: Primitives>(
     let mut changed = false;
     let mut grants = 0;
     let mut last_grant_revision = 0;
+    let mut turns = Turns::default();
 
     for _ in 0..ATTEMPTS_MAX {
         let (stored, revision) = StoredRecord::read(primitives, &Keys::new(root, name), freshness).await?;
@@ -90,7 +92,8 @@ async fn run_transitions_for<P: Primitives>(
         }
 
         // Count writes of the record, not attempts: only a write wakes the reconciler again.
-        if stored.record.more && stored.mod_revision != last_grant_revision {
+        let follows_grant = stored.record.more && stored.mod_revision != last_grant_revision;
+        if follows_grant {
             last_grant_revision = stored.mod_revision;
             grants += 1;
             if grants > GRANTS_MAX {
@@ -111,6 +114,11 @@ async fn run_transitions_for<P: Primitives>(
 
         freshness = Freshness::AtLeast(revision);
         let lost = suspects.find_lost(primitives, root, name, &stored.record, freshness).await?;
+        // Other calls serve the queue too. Waiting behind them for each grant would multiply the time.
+        if follows_grant && turns.are_held() && lost.is_empty() {
+            return Ok(changed);
+        }
+
         let step = plan_due_transition(primitives, root, name, unix_ms, stored, &lost, freshness).await?;
         if step.changes_nothing() {
             return Ok(changed);
@@ -118,12 +126,12 @@ async fn run_transitions_for<P: Primitives>(
         changed = true;
 
         // The transition may have made another one due.
-        freshness = match step.run(primitives).await {
+        freshness = match turns.run(step, primitives).await {
             Ok(TxnOutcome::Committed(revision)) => {
                 suspects.forget(&lost);
                 Freshness::AtLeast(revision)
             }
-            Ok(TxnOutcome::Conflict | TxnOutcome::Unknown) => Freshness::Linearizable,
+            Ok(TxnOutcome::Conflict | TxnOutcome::Unknown) => turns.next_freshness(),
             // A waiting session has just ended, and its queue entry with it.
             Err(Failure::LeaseUnknown) => Freshness::Linearizable,
             Err(failure) => return Err(failure),

@@ -13,6 +13,7 @@ use super::keys::{Keys, Owner, Part, hexadecimal, part};
 use crate::key::Root;
 use crate::primitives::{Failure, Primitives};
 use crate::reads::{Freshness, Reads, decode};
+use crate::turns::Turns;
 
 /// A lock's record and the revision of its last write.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -21,6 +22,8 @@ pub struct StoredRecord {
     pub record: LockRecord,
     /// 0 if there is no record.
     pub mod_revision: i64,
+    /// The record is not stored yet, so a transaction must compare its value instead of its revision.
+    pub is_expected: bool,
 }
 
 /// A waiter in the queue.
@@ -36,12 +39,28 @@ pub struct QueueEntry {
 impl StoredRecord {
     /// Returns whether the record exists in the store. An idle lock has no record.
     pub fn exists(&self) -> bool {
-        self.mod_revision != 0
+        self.mod_revision != 0 || self.is_expected
+    }
+
+    /// Replaces the record by the one that the earlier turns are about to write, if there is one.
+    ///
+    /// Its value may recur, so the plan must depend on nothing else that its revision would protect.
+    /// That holds for adding or releasing one holder of a lock that [is only counted](is_only_counted).
+    pub fn anticipate(&mut self, turns: &Turns) {
+        let expected =
+            turns.expected_value(&self.key).and_then(|value| LockRecord::decode(value.clone()).ok());
+        if let Some(record) = expected {
+            debug_assert!(is_only_counted(&record));
+            self.record = record;
+            self.is_expected = true;
+        }
     }
 
     pub fn decode(key: Bytes, state: Option<&KeyValue>) -> Result<StoredRecord, Failure> {
         Ok(match state {
-            Some(kv) => StoredRecord { key, record: decode(kv)?, mod_revision: kv.mod_revision },
+            Some(kv) => {
+                StoredRecord { key, record: decode(kv)?, mod_revision: kv.mod_revision, is_expected: false }
+            }
             None => StoredRecord { key, ..StoredRecord::default() },
         })
     }
@@ -56,6 +75,11 @@ impl StoredRecord {
         let mut found = Reads::default().key(key.clone()).run(primitives, freshness).await?;
         Ok((StoredRecord::decode(key, found.take_one().as_ref())?, found.revision))
     }
+}
+
+/// Returns whether a lock has only shared holders or permits, and neither a queue nor a delay.
+pub fn is_only_counted(record: &LockRecord) -> bool {
+    record.holders > 0 && record.exclusive.is_none() && record.line.is_empty() && record.delay_lease == 0
 }
 
 impl QueueEntry {

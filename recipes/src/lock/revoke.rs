@@ -19,6 +19,7 @@ use crate::reads::{Freshness, decode};
 use crate::refusal::Error;
 use crate::step::TxnOutcome;
 use crate::tracking::revocation;
+use crate::turns::Turns;
 
 /// An operator's request to break another owner's grant.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -115,6 +116,7 @@ impl<P: Primitives> Call<'_, P> {
         let Call { primitives, root, name, token, owner, request, .. } = *self;
         let keys = Keys::new(root, name);
         let mut maybe_committed = false;
+        let mut turns = Turns::default();
 
         for _ in 0..ATTEMPTS_MAX {
             let (stored, revision) = StoredRecord::read(primitives, &keys, Freshness::Linearizable).await?;
@@ -146,7 +148,7 @@ impl<P: Primitives> Call<'_, P> {
 
             plan.promote(name).await?;
             let needs_reconcile = plan.record(name).more;
-            match plan.finish().run(primitives).await {
+            match turns.run(plan.finish(), primitives).await {
                 Ok(TxnOutcome::Committed(revision)) => {
                     if let Some(grant) = &grant {
                         self.start_timers(grant).await?;

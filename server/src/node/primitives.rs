@@ -5,13 +5,14 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, LazyLock};
 
+use bytes::Bytes;
 use tenure_proto::etcdserverpb::{
     RangeRequest, RangeResponse, ResponseHeader, TxnRequest, TxnResponse, request_op,
 };
 use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{Author, Claims, Command};
 use tenure_proto::mvccpb::{self, event::EventType};
-use tenure_recipes::{Cause, Change, Changes, Failure, Outage, Primitives, TimeLeft, Views};
+use tenure_recipes::{Cause, Change, Changes, Failure, Outage, Primitives, TimeLeft, Turn, Views};
 use tenure_state::internal::Floors;
 use tenure_state::{
     Delivery, Event, Interval, LeaseId, LeaseOwner, Piece, RecordId, Refusal, Response, Revision, WatchSpec,
@@ -27,6 +28,7 @@ use super::reader::Reader;
 use super::renewal::Forfeitures;
 use super::token_clock::TokenClock;
 use super::watches::{Next, WatchStream, Watches};
+use super::write_turns::WriteTurns;
 use super::writer::Writer;
 use crate::raft::{Leadership, Unavailable, View};
 use crate::runtime::clock::Clock;
@@ -63,6 +65,7 @@ pub(super) struct Handles {
     pub(super) authorizer: Authorizer,
     pub(super) forfeitures: Forfeitures,
     pub(super) token_clock: Arc<TokenClock>,
+    pub(super) write_turns: Arc<WriteTurns>,
     pub(super) cluster_id: u64,
 }
 
@@ -97,6 +100,10 @@ impl Primitives for LocalStore {
     async fn txn_deferrable(&self, request: TxnRequest) -> Result<TxnResponse, Failure> {
         let deferrable = true;
         self.transact(request, deferrable).await
+    }
+
+    async fn take_turn(&self, key: &Bytes, may_overlap: bool) -> Result<Option<Box<dyn Turn>>, Failure> {
+        self.node.write_turns.take(key, may_overlap).await.map(Some)
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Failure> {

@@ -2,9 +2,12 @@
 //! recipes/tests/known-failures.md.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
 
+use prost::Message;
 use tenure_proto::etcdserverpb::request_op::Request;
 use tenure_proto::etcdserverpb::{Compare, PutRequest, RequestOp, TxnRequest};
+use tenure_proto::tenure::v1::LockRecord;
 use tenure_recipes::lock::{self, Acquired, Waited};
 use tenure_recipes::{Error, Failure, Primitives, Reason};
 use tenure_state::solo::{Settings, Solo};
@@ -28,6 +31,44 @@ fn expired_waiter_is_notified_and_never_granted() {
 
     fixture.release("x", grant.token);
     assert!(fixture.is_clean());
+}
+
+#[test]
+fn cancelled_acquire_does_not_retry_but_finds_its_lost_result() {
+    for (fault, is_granted) in [(Fault::RequestLost, false), (Fault::ReplyLost, true)] {
+        let fixture = Fixture::with_sessions(&[1]);
+        // The first transaction only reads.
+        fixture.store.on_txn(1, fault);
+        let result = fixture.run(|store| async move {
+            let request = request(1, "a", &[shared("x")]).checked().unwrap();
+            let (queue, is_cancelled) = (true, AtomicBool::new(true));
+            lock::acquire_checked(&store, &root(), &request, queue, &is_cancelled).await
+        });
+
+        assert_eq!(matches!(result, Ok(Acquired::Granted { .. })), is_granted, "{result:?}");
+        assert_eq!(fixture.is_clean(), !is_granted);
+    }
+}
+
+#[test]
+fn wrongly_expected_record_neither_miscounts_nor_exceeds_the_capacity() {
+    let permit = [permits("x", 1, 4)];
+    for expected in 1..=4 {
+        let fixture = Fixture::with_sessions(&[1]);
+        let tokens = ["a", "b", "c"].map(|id| fixture.hold(request(1, id, &permit)).token);
+        let record = fixture.snapshot("x").record.unwrap();
+        let value = LockRecord { holders: expected, permits_used: expected, ..record }.encode_to_vec();
+
+        fixture.store.expect_value(value.clone());
+        fixture.hold(request(1, "d", &permit));
+        assert!(matches!(fixture.try_acquire(request(1, "e", &permit)), Ok(Acquired::Busy { .. })));
+
+        fixture.store.expect_value(value);
+        assert!(fixture.release("x", tokens[0]));
+        let snapshot = fixture.snapshot("x");
+        snapshot.check("x", true);
+        assert_eq!(snapshot.record.unwrap().permits_used, 3);
+    }
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Poll, Waker};
 
+use bytes::Bytes;
 use tenure_proto::etcdserverpb::request_op::Request;
 use tenure_proto::etcdserverpb::response_op::Response;
 use tenure_proto::etcdserverpb::watch_request::RequestUnion;
@@ -15,7 +16,7 @@ use tenure_proto::etcdserverpb::{
 };
 use tenure_proto::mvccpb::KeyValue;
 use tenure_recipes::acquisitions::LeaseKeys;
-use tenure_recipes::{Cause, Change, Changes, Failure, Primitives, Root, TimeLeft, Views};
+use tenure_recipes::{Cause, Change, Changes, Failure, Primitives, Root, TimeLeft, Turn, Views};
 use tenure_state::solo::{Memory, Settings, Solo};
 use tenure_state::{LeaseId, Millis, Position, Refusal, Revision, StreamId};
 
@@ -62,6 +63,25 @@ struct Server {
     unix_ms: Option<i64>,
     cluster_id: u64,
     is_full: bool,
+    /// The value that the next overlapping turn expects.
+    expected_value: Option<Bytes>,
+}
+
+/// A turn that overlaps with an imagined one, which writes this value.
+struct OverlappingTurn(Bytes);
+
+impl Turn for OverlappingTurn {
+    fn has_waited(&self) -> bool {
+        true
+    }
+
+    fn expected_value(&self) -> Option<&Bytes> {
+        Some(&self.0)
+    }
+
+    fn pass_early(&mut self, _value: Bytes) {}
+
+    fn finish(self: Box<Self>, _is_committed: bool) {}
 }
 
 /// A watch on a server in memory. Changes are buffered until they are read.
@@ -96,6 +116,11 @@ impl Store {
         let mut server = self.server();
         let number = server.calls.txns + skip;
         server.faults.insert(number, fault);
+    }
+
+    /// Makes the next turn that may overlap expect `value`, rightly or not.
+    pub fn expect_value(&self, value: Vec<u8>) {
+        self.server().expected_value = Some(value.into());
     }
 
     /// Removes the faults that have not occurred.
@@ -261,6 +286,11 @@ impl Primitives for Store {
 
     fn term_unix_ms(&self) -> i64 {
         self.server().unix_ms.unwrap_or(0)
+    }
+
+    async fn take_turn(&self, _key: &Bytes, may_overlap: bool) -> Result<Option<Box<dyn Turn>>, Failure> {
+        let value = self.server().expected_value.take_if(|_| may_overlap);
+        Ok(value.map(|value| Box::new(OverlappingTurn(value)) as Box<dyn Turn>))
     }
 
     fn views(&self) -> Option<&Views> {

@@ -2,6 +2,7 @@
 //! has a response, unless the caller asked to keep its queue position.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::{BoxFuture, IntoStream};
@@ -25,8 +26,10 @@ pub struct PendingAcquire {
     request: Arc<LockRequest>,
     may_queue: bool,
     pub keep_place: bool,
-    /// The request in progress. A task completes it after a drop, because a request that is
-    /// cancelled halfway could leak a queue entry.
+    /// Set on drop, so that `attempt` stops retrying.
+    is_cancelled: Arc<AtomicBool>,
+    /// The request in progress. A task awaits it after a drop, because a request that is dropped
+    /// halfway could leak a queue entry.
     attempt: Option<Attempt>,
     /// The queue entry, removed on drop unless `keep_place` is set.
     waiter: Option<QueuePlace>,
@@ -61,6 +64,7 @@ impl PendingAcquire {
             request: Arc::new(request),
             may_queue,
             keep_place,
+            is_cancelled: Arc::default(),
             attempt: None,
             waiter: None,
         }
@@ -119,8 +123,10 @@ impl PendingAcquire {
         let store = self.store.clone();
         let request = self.request.clone();
         let may_queue = self.may_queue;
-        let acquire =
-            async move { lock::acquire_checked(&store, &Root::server(), &request, may_queue).await };
+        let is_cancelled = self.is_cancelled.clone();
+        let acquire = async move {
+            lock::acquire_checked(&store, &Root::server(), &request, may_queue, &is_cancelled).await
+        };
 
         let acquired =
             self.attempt.insert(Job::new(Lane::Urgent, acquire.boxed().into_stream())).next().await;
@@ -131,6 +137,8 @@ impl PendingAcquire {
 
 impl Drop for PendingAcquire {
     fn drop(&mut self) {
+        self.is_cancelled.store(true, Ordering::Relaxed);
+
         // Without an acquisition id, a `Leave` call that overtook the attempt cannot be detected. A
         // disconnected caller must then be dequeued even if it set `keep_place`.
         let keep_place = self.keep_place && (self.attempt.is_none() || self.request.acquisition_id != 0);
