@@ -134,6 +134,12 @@ pub trait Primitives: Clone + Send + Sync + 'static {
     fn views(&self) -> Option<&Views> {
         None
     }
+
+    /// Announces work on this many entries that come from a view instead of a read. The store may
+    /// move the caller to another thread first, as after a read of that many keys.
+    fn charge(&self, _entries: usize) -> impl Future<Output = ()> + Send {
+        std::future::ready(())
+    }
 }
 
 /// Grants the lease of a timer, whose id is derived from `parts`. Returns the id with the result.

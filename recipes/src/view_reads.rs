@@ -6,7 +6,7 @@ use tenure_proto::etcdserverpb::RangeRequest;
 
 use crate::primitives::{Failure, Primitives};
 use crate::reads::Freshness;
-use crate::views::{Series, View};
+use crate::views::{Series, State, View};
 
 /// The revision that selects the latest state in a range request.
 pub const LATEST: i64 = 0;
@@ -22,29 +22,33 @@ pub struct ViewRead<'a, P> {
 impl<P: Primitives> ViewRead<'_, P> {
     /// Returns the view. `load` reads the range with the given freshness, and returns its state
     /// and revision. It fails as a range request for the revision would.
+    ///
+    /// The caller is [charged](Primitives::charge) for all entries, whether they were loaded or not.
     pub async fn run<S, F>(&self, load: impl FnOnce(Freshness) -> F) -> Result<Arc<View<S>>, Failure>
     where
-        S: Clone + Send + Sync + 'static,
+        S: State,
         F: Future<Output = Result<(S, i64), Failure>>,
     {
-        let series = self.series();
+        let series = self.series::<S>();
         let mut freshness = self.freshness;
         if series.newest().is_some() {
             if let Some(view) = self.find(&series, self.confirm().await?) {
+                self.primitives.charge(view.state.entries().size()).await;
                 return Ok(view);
             }
             freshness = Freshness::Serializable;
         }
 
-        let (state, revision) = load(freshness).await?;
-        Ok(series.add(revision, state))
+        Ok(self.add_loaded(&series, load(freshness).await?).await)
     }
 
     /// Like [`ViewRead::run`], but concurrent callers load one after another, so that most find
     /// the view of the first. Others wait until this future is complete or dropped.
+    ///
+    /// A view that is found is not charged for, so the caller must work on it in bounded steps.
     pub async fn run_in_turn<S, F>(&self, load: impl FnOnce(Freshness) -> F) -> Result<Arc<View<S>>, Failure>
     where
-        S: Clone + Send + Sync + 'static,
+        S: State,
         F: Future<Output = Result<(S, i64), Failure>>,
     {
         if self.primitives.views().is_none() {
@@ -52,7 +56,7 @@ impl<P: Primitives> ViewRead<'_, P> {
         }
 
         // Only the confirmation can wait for the leader, so it precedes the turn.
-        let series = self.series();
+        let series = self.series::<S>();
         let confirmed = self.confirm().await?;
         if let Some(view) = self.find(&series, confirmed) {
             return Ok(view);
@@ -62,11 +66,23 @@ impl<P: Primitives> ViewRead<'_, P> {
         if let Some(view) = self.find(&series, confirmed) {
             return Ok(view);
         }
-        let (state, revision) = load(Freshness::Serializable).await?;
-        Ok(series.add(revision, state))
+        Ok(self.add_loaded(&series, load(Freshness::Serializable).await?).await)
     }
 
-    fn series<S: Send + Sync + 'static>(&self) -> Arc<Series<S>> {
+    /// Adds a loaded state to `series`, without a copy of what the other views hold already.
+    async fn add_loaded<S: State>(
+        &self,
+        series: &Arc<Series<S>>,
+        (mut state, revision): (S, i64),
+    ) -> Arc<View<S>> {
+        if let Some(newest) = series.newest() {
+            self.primitives.charge(newest.state.entries().size()).await;
+            state.share_with(&newest.state);
+        }
+        series.add(revision, state)
+    }
+
+    fn series<S: State>(&self) -> Arc<Series<S>> {
         self.primitives.views().map_or_else(Series::new, |views| views.series(self.range))
     }
 
@@ -84,7 +100,7 @@ impl<P: Primitives> ViewRead<'_, P> {
     }
 
     /// Returns a view of `revision` that needs no load. A later one also serves as the latest state.
-    fn find<S: Clone>(&self, series: &Arc<Series<S>>, revision: i64) -> Option<Arc<View<S>>> {
+    fn find<S: State>(&self, series: &Arc<Series<S>>, revision: i64) -> Option<Arc<View<S>>> {
         let newest = series.newest()?;
         if self.revision == LATEST && newest.revision >= revision {
             return Some(newest);

@@ -3,12 +3,14 @@
 //!
 //! Each watcher keeps a watch of its own, so a slow one delays nobody. The first that receives a
 //! change builds the next view, and the others find it here. States are persistent data structures,
-//! so consecutive views share all that has not changed. A view is freed with its last reader.
+//! so all views of a range share what is equal in them. A view is freed with its last reader.
 
-use std::any::Any;
+use std::any::{Any, TypeId};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use rpds::RedBlackTreeMapSync as Map;
 
 use crate::key::Root;
 
@@ -16,9 +18,36 @@ use crate::key::Root;
 const SLOTS: usize = 4_096;
 /// Number of unfinished listings whose views are kept for their next page.
 const KEPT_MAX: usize = 8;
+/// Number of entries up to which a reader frees a range's last view itself.
+const SMALL_ENTRIES: usize = 512;
 
 type Range = (Vec<u8>, Vec<u8>);
 type Erased = dyn Any + Send + Sync;
+type SeriesKey = (TypeId, Range);
+
+/// What a view holds. All that grows with the range is in one map.
+pub(crate) trait State: Clone + Send + Sync + 'static {
+    type Key: Clone + Ord + Send + Sync;
+    type Value: Clone + PartialEq + Send + Sync;
+
+    fn entries(&self) -> &Map<Self::Key, Self::Value>;
+
+    fn entries_mut(&mut self) -> &mut Map<Self::Key, Self::Value>;
+
+    /// Replaces the entries that `other` has too by references to those. Visits both states.
+    fn share_with(&mut self, other: &Self) {
+        let mut shared = other.entries().clone();
+        for key in other.entries().keys().filter(|key| !self.entries().contains_key(key)) {
+            shared.remove_mut(key);
+        }
+        for (key, value) in self.entries() {
+            if shared.get(key) != Some(value) {
+                shared.insert_mut(key.clone(), value.clone());
+            }
+        }
+        *self.entries_mut() = shared;
+    }
+}
 
 /// The views of one store, which must report each of its changes.
 pub struct Views {
@@ -27,31 +56,40 @@ pub struct Views {
     changed: Box<[AtomicI64]>,
     /// The revision up to which `changed` is complete.
     recorded: AtomicI64,
-    ranges: Mutex<BTreeMap<Range, Weak<Erased>>>,
+    index: Arc<Index>,
     kept: Mutex<VecDeque<Arc<Erased>>>,
 }
 
+/// The series that have a reader.
+struct Index {
+    series: Mutex<BTreeMap<SeriesKey, Weak<Erased>>>,
+    discard: fn(Box<dyn Send>),
+}
+
 /// The views of one range, by revision.
-pub(crate) struct Series<S> {
+pub(crate) struct Series<S: State> {
+    /// `None` if no other reader can find this series.
+    listed: Option<(Arc<Index>, SeriesKey)>,
     views: Mutex<BTreeMap<i64, Weak<View<S>>>>,
     /// The permit to load the range, so that many watchers that start at once load it once.
     pub turn: futures::lock::Mutex<()>,
 }
 
-pub(crate) struct View<S> {
+pub(crate) struct View<S: State> {
     pub state: S,
     pub revision: i64,
     series: Arc<Series<S>>,
 }
 
 impl Views {
-    /// Creates the views of a store that is at `revision`.
-    pub fn new(root: Root, revision: i64) -> Views {
+    /// Creates the views of a store that is at `revision`. `discard` must drop a large value
+    /// without delaying its caller.
+    pub fn new(root: Root, revision: i64, discard: fn(Box<dyn Send>)) -> Views {
         Views {
             root,
             changed: (0..SLOTS).map(|_| AtomicI64::new(revision)).collect(),
             recorded: AtomicI64::new(revision),
-            ranges: Mutex::default(),
+            index: Arc::new(Index { series: Mutex::default(), discard }),
             kept: Mutex::default(),
         }
     }
@@ -89,21 +127,21 @@ impl Views {
         hashes.take(2).map(|hash| &self.changed[hash % SLOTS])
     }
 
-    pub(crate) fn series<S: Send + Sync + 'static>(&self, range: &Range) -> Arc<Series<S>> {
-        let mut ranges = lock(&self.ranges);
-        if let Some(series) = ranges.get(range).and_then(|series| series.upgrade()?.downcast().ok()) {
+    pub(crate) fn series<S: State>(&self, range: &Range) -> Arc<Series<S>> {
+        let key = (TypeId::of::<S>(), range.clone());
+        let mut known = lock(&self.index.series);
+        if let Some(series) = known.get(&key).and_then(|series| series.upgrade()?.downcast().ok()) {
             return series;
         }
 
-        let series = Series::<S>::new();
-        ranges.retain(|_, series| series.strong_count() > 0);
-        ranges.insert(range.clone(), Arc::downgrade(&series) as Weak<Erased>);
+        let series = Series::<S>::listed_in(Some((self.index.clone(), key.clone())));
+        known.insert(key, Arc::downgrade(&series) as Weak<Erased>);
         series
     }
 
     /// Keeps a view for the next page of a listing, or releases it after the last. Further listings
     /// displace one that was abandoned.
-    pub(crate) fn keep<S: Send + Sync + 'static>(&self, view: &Arc<View<S>>, has_next_page: bool) {
+    pub(crate) fn keep<S: State>(&self, view: &Arc<View<S>>, has_next_page: bool) {
         let mut kept = lock(&self.kept);
         kept.retain(|other| !std::ptr::addr_eq(Arc::as_ptr(other), Arc::as_ptr(view)));
         if has_next_page {
@@ -113,10 +151,14 @@ impl Views {
     }
 }
 
-impl<S> Series<S> {
+impl<S: State> Series<S> {
     /// Creates a series that no other reader can find.
     pub fn new() -> Arc<Series<S>> {
-        Arc::new(Series { views: Mutex::default(), turn: futures::lock::Mutex::default() })
+        Series::listed_in(None)
+    }
+
+    fn listed_in(listed: Option<(Arc<Index>, SeriesKey)>) -> Arc<Series<S>> {
+        Arc::new(Series { listed, views: Mutex::default(), turn: futures::lock::Mutex::default() })
     }
 
     pub fn at(&self, revision: i64) -> Option<Arc<View<S>>> {
@@ -135,13 +177,38 @@ impl<S> Series<S> {
         }
 
         let view = Arc::new(View { state, revision, series: self.clone() });
-        views.retain(|_, view| view.strong_count() > 0);
         views.insert(revision, Arc::downgrade(&view));
         view
     }
 }
 
-impl<S: Clone> View<S> {
+impl<S: State> Drop for Series<S> {
+    fn drop(&mut self) {
+        if let Some((index, key)) = &self.listed {
+            remove_dropped(&mut lock(&index.series), key);
+        }
+    }
+}
+
+impl<S: State> Drop for View<S> {
+    fn drop(&mut self) {
+        let was_last = {
+            let mut views = lock(&self.series.views);
+            remove_dropped(&mut views, &self.revision);
+            views.is_empty()
+        };
+
+        // Only the last view frees the entries that all have shared.
+        if was_last
+            && self.state.entries().size() > SMALL_ENTRIES
+            && let Some((index, _)) = &self.series.listed
+        {
+            (index.discard)(Box::new(std::mem::take(self.state.entries_mut())));
+        }
+    }
+}
+
+impl<S: State> View<S> {
     /// Returns the view after the range's next change, which has `revision`. Calls `apply` only if
     /// no other reader has that view.
     pub fn advance<E>(
@@ -159,6 +226,13 @@ impl<S: Clone> View<S> {
     }
 }
 
+/// Removes the entry of a dropped value, unless another value has replaced it meanwhile.
+fn remove_dropped<K: Ord, T: ?Sized>(map: &mut BTreeMap<K, Weak<T>>, key: &K) {
+    if map.get(key).is_some_and(|value| value.strong_count() == 0) {
+        map.remove(key);
+    }
+}
+
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -169,10 +243,29 @@ mod tests {
 
     use super::*;
 
+    type Names = Map<usize, &'static str>;
+
+    impl State for Names {
+        type Key = usize;
+        type Value = &'static str;
+
+        fn entries(&self) -> &Names {
+            self
+        }
+
+        fn entries_mut(&mut self) -> &mut Names {
+            self
+        }
+    }
+
+    fn names(names: &[&'static str]) -> Names {
+        names.iter().copied().enumerate().collect()
+    }
+
     #[test]
     fn range_is_unchanged_only_between_recorded_revisions_after_its_last_change() {
         let root = Root::server();
-        let views = Views::new(root.clone(), 5);
+        let views = Views::new(root.clone(), 5, drop);
         let web = root.below(&["registry", "web"]);
         let all = root.starting(&["registry"], "");
         assert!(!views.is_unchanged(&web, 4, 5), "the changes before the start are unknown");
@@ -193,27 +286,52 @@ mod tests {
 
     #[test]
     fn readers_share_a_change_and_the_last_one_frees_its_view() {
-        let views = Views::new(Root::server(), 0);
+        let views = Views::new(Root::server(), 0, drop);
         let range = Root::server().below(&["registry", "web"]);
-        let early = views.series(&range).add(1, "early");
-        let late = views.series(&range).add(2, "late");
+        let early = views.series(&range).add(1, names(&["early"]));
+        let late = views.series(&range).add(2, names(&["late"]));
 
         let first = late.advance(3, |_| Ok::<(), ()>(())).unwrap();
         let second = early.advance(3, |_| Err("the change was applied twice")).unwrap();
         assert!(Arc::ptr_eq(&first, &second));
 
         drop((first, second, late));
-        assert_eq!(views.series::<&str>(&range).newest().unwrap().state, "early");
+        assert_eq!(views.series::<Names>(&range).newest().unwrap().state, names(&["early"]));
+        assert_eq!(lock(&early.series.views).len(), 1);
         drop(early);
-        assert!(views.series::<&str>(&range).newest().is_none());
+        assert!(lock(&views.index.series).is_empty());
+    }
+
+    #[test]
+    fn only_the_last_large_view_of_a_range_is_discarded() {
+        static DISCARDED: AtomicI64 = AtomicI64::new(0);
+        let count = |_| _ = DISCARDED.fetch_add(1, Ordering::Relaxed);
+        let series = Views::new(Root::server(), 0, count).series(&Range::default());
+        drop(series.add(1, names(&["small"])));
+
+        let last = series.add(2, names(&["large"; SMALL_ENTRIES + 1]));
+        drop(series.add(3, last.state.clone()));
+        assert_eq!(DISCARDED.load(Ordering::Relaxed), 0);
+        drop(last);
+        assert_eq!(DISCARDED.load(Ordering::Relaxed), 1);
+    }
+
+    #[test]
+    fn sharing_keeps_a_state_equal_to_itself() {
+        let states = [names(&[]), names(&["a", "b"]), names(&["a", "c", "d"])];
+        for (state, other) in states.iter().flat_map(|state| states.iter().map(move |other| (state, other))) {
+            let mut shared = state.clone();
+            shared.share_with(other);
+            assert_eq!(shared, *state);
+        }
     }
 
     #[test]
     fn listings_keep_a_bounded_number_of_views() {
-        let views = Views::new(Root::server(), 0);
+        let views = Views::new(Root::server(), 0, drop);
         let series = Series::new();
         for revision in 0..=KEPT_MAX as i64 {
-            views.keep(&series.add(revision, ()), true);
+            views.keep(&series.add(revision, names(&[])), true);
         }
         assert!(series.at(0).is_none());
 

@@ -15,6 +15,7 @@ use super::keys::{KIND, Owner, Part, part};
 use crate::key::Root;
 use crate::primitives::{Change, Failure, Primitives};
 use crate::reads::{Freshness, Reads, decode};
+use crate::views::State;
 
 /// Maximum number of locks per page.
 pub const PAGE_MAX: i64 = 1_000;
@@ -30,7 +31,7 @@ pub struct Overview {
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Lock {
+pub(crate) struct Lock {
     record: Option<LockRecord>,
     /// Ordered by token, as in a summary.
     holders: Map<(i64, Owner, bool), LockHolder>,
@@ -84,6 +85,19 @@ pub async fn list<P: Primitives>(
             return Ok((locks, true, revision));
         }
         locks.push(lock);
+    }
+}
+
+impl State for Overview {
+    type Key = String;
+    type Value = Lock;
+
+    fn entries(&self) -> &Map<String, Lock> {
+        &self.locks
+    }
+
+    fn entries_mut(&mut self) -> &mut Map<String, Lock> {
+        &mut self.locks
     }
 }
 

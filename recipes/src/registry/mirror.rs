@@ -17,6 +17,7 @@ use super::keys::{InstanceKey, Keys, ParsedKey, ServiceKey};
 use super::selector::selects;
 use super::traffic;
 use crate::primitives::Change;
+use crate::views::State;
 
 /// A service and an instance's id.
 pub(super) type Place = (String, String);
@@ -30,8 +31,8 @@ pub struct Mirror {
 }
 
 /// A record and whether its `alive` key exists. Both change independently.
-#[derive(Clone, Debug, Default)]
-struct MirroredInstance {
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct MirroredInstance {
     instance: Option<Arc<Instance>>,
     alive: bool,
 }
@@ -45,6 +46,19 @@ pub struct InstanceChange<I = Instance> {
     pub after: Option<I>,
     /// It left a tombstone, so it was removed on purpose.
     pub deregistered: bool,
+}
+
+impl State for Mirror {
+    type Key = Place;
+    type Value = MirroredInstance;
+
+    fn entries(&self) -> &RedBlackTreeMapSync<Place, MirroredInstance> {
+        &self.entries
+    }
+
+    fn entries_mut(&mut self) -> &mut RedBlackTreeMapSync<Place, MirroredInstance> {
+        &mut self.entries
+    }
 }
 
 impl Mirror {

@@ -79,8 +79,7 @@ impl Discovery {
     async fn targets(self, query: Query) -> Response<Body> {
         match self.instances(&query).await {
             Ok(Some(selection)) => {
-                let groups = selection.target_groups(query.endpoint.as_deref());
-                let body = serde_json::Value::Array(groups).to_string();
+                let body = selection.to_json(query.endpoint.as_deref());
                 typed_response(StatusCode::OK, "application/json", body)
             }
             Ok(None) => {
@@ -228,9 +227,11 @@ impl Query {
 }
 
 impl Selection {
-    /// Returns the target groups, including the labels that depend on the rest of the service.
-    fn target_groups(&self, endpoint_name: Option<&str>) -> Vec<serde_json::Value> {
-        let mut groups = Vec::new();
+    /// Returns the list of target groups, including the labels that depend on the rest of the service.
+    /// Each group is encoded at once, because its tree takes ten times the memory of its text.
+    fn to_json(&self, endpoint_name: Option<&str>) -> String {
+        let mut json = String::from("[");
+        let mut separator = "";
         for instances in self.instances.chunk_by(|left, right| service_of(left) == service_of(right)) {
             let routable = (0..instances.len()).filter(|index| instances[*index].routable);
             let mut weights = vec![0; instances.len()];
@@ -248,10 +249,11 @@ impl Selection {
                     let until_unix_s = protection.until_unix_ms / 1_000;
                     labels[format!("{LABEL_PREFIX}protected_until")] = until_unix_s.to_string().into();
                 }
-                groups.push(group);
+                json.extend([separator, &group.to_string()]);
+                separator = ",";
             }
         }
-        groups
+        json + "]"
     }
 }
 

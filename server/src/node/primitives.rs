@@ -236,6 +236,10 @@ impl Primitives for LocalStore {
     fn views(&self) -> Option<&Views> {
         Some(self.node.watches.views())
     }
+
+    async fn charge(&self, entries: usize) {
+        offload::charge(entries).await;
+    }
 }
 
 /// Operations that [`Primitives`] does not have.

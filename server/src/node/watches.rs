@@ -145,7 +145,7 @@ impl Watches {
             view,
             hub: Arc::new(Mutex::new(hub)),
             large: Arc::default(),
-            views: Arc::new(Views::new(Root::server(), current.0)),
+            views: Arc::new(Views::new(Root::server(), current.0, bulk::discard)),
             unfinished: Arc::default(),
             auth_changes: Arc::default(),
         }

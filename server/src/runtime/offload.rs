@@ -1,7 +1,7 @@
 //! Moves a future or stream to blocking threads once it turns out to handle much data. Recipes are
-//! pure code that cannot yield, but all their data comes through a few calls, which [`charge`] it
-//! before they return it. Small jobs stay on their runtime thread. From the charge that makes a job
-//! large, it is polled and dropped on blocking threads.
+//! pure code that cannot yield, but all their data comes through a few calls, from the store or from
+//! a shared view, which [`charge`] it before they return it. Small jobs stay on their runtime thread.
+//! From the charge that makes a job large, it is polled and dropped on blocking threads.
 
 use std::cell::Cell;
 use std::future::poll_fn;

@@ -1,8 +1,14 @@
 //! A change of one instance reads equally many keys in a small and in a large service.
 
+use std::sync::Arc;
+
+use tenure_proto::tenure::v1::service_range::Which;
 use tenure_proto::tenure::v1::set_instance_request::Change;
 use tenure_proto::tenure::v1::set_instance_response::Outcome;
-use tenure_proto::tenure::v1::{DeregisterRequest, Drain, Health, LookupRequest, ServicePolicy};
+use tenure_proto::tenure::v1::{
+    DeregisterRequest, Drain, Health, ListServicesRequest, LookupRequest, ServicePolicy, ServiceRange,
+    WatchInstancesRequest,
+};
 
 use super::fixture::{Consumer, Fixture, SERVICE, follow, instance};
 use crate::support::run;
@@ -123,4 +129,48 @@ fn further_watchers_read_no_keys() {
 
     assert_eq!(costs, [60, 0, 0]);
     assert!(consumers.iter().all(|consumer| consumer.view().instances == fixture.lookup()));
+}
+
+#[test]
+fn readers_of_a_shared_view_are_charged_for_its_instances() {
+    let fixture = with_instances(30, 0);
+    let store = fixture.store.clone();
+    let registry = fixture.registry.on(store.with_views());
+
+    run(async move {
+        let _view = registry.service_view(SERVICE).await.unwrap();
+        let before = store.calls();
+        let services = Some(ServiceRange { which: Some(Which::Service(SERVICE.into())) });
+        registry.lookup(LookupRequest { services, ..Default::default() }).await.unwrap();
+        registry.list_services(ListServicesRequest::default()).await.unwrap();
+        registry.service_view(SERVICE).await.unwrap();
+
+        let after = store.calls();
+        let policies = 1;
+        assert_eq!((after.keys - before.keys, after.charged - before.charged), (policies, 3 * 30));
+    });
+}
+
+#[test]
+fn watcher_that_resumes_at_another_revision_keeps_no_copy() {
+    let mut fixture = with_instances(30, 0);
+    let registry = fixture.registry.on(fixture.store.with_views());
+    let start = |after_revision| {
+        let mut follow =
+            registry.follow(WatchInstancesRequest { after_revision, ..Default::default() }).unwrap();
+        run(async move {
+            follow.load().await.unwrap();
+            follow
+        })
+    };
+
+    let mut early = start(0);
+    fixture.register(instance("x", 1));
+    let _resumed = start(fixture.store.revision());
+    // This one finds the view of the resumed watcher, which sends no snapshot itself.
+    let mut late = start(0);
+
+    let [early, late] = [&mut early, &mut late].map(|follow| follow.next_part().unwrap());
+    let shared = late.iter().filter(|one| early.iter().any(|other| Arc::ptr_eq(one, other)));
+    assert_eq!((shared.count(), late.len()), (30, 31));
 }

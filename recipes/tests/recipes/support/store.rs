@@ -49,6 +49,8 @@ pub struct Calls {
     pub changes: usize,
     /// Keys returned by all kinds of reads.
     pub keys: usize,
+    /// Entries of views that callers were charged for.
+    pub charged: usize,
 }
 
 #[derive(Default)]
@@ -108,7 +110,7 @@ impl Store {
     /// Returns a handle whose readers share views. Changes are not recorded, so a view serves only
     /// its own revision.
     pub fn with_views(&self) -> Store {
-        Store(self.0.clone(), Some(Arc::new(Views::new(Root::server(), 0))))
+        Store(self.0.clone(), Some(Arc::new(Views::new(Root::server(), 0, drop))))
     }
 
     /// Injects `fault` into a later transaction, after `skip` others have passed.
@@ -295,6 +297,10 @@ impl Primitives for Store {
 
     fn views(&self) -> Option<&Views> {
         self.1.as_deref()
+    }
+
+    async fn charge(&self, entries: usize) {
+        self.server().calls.charged += entries;
     }
 
     fn cluster_id(&self) -> u64 {
