@@ -16,6 +16,7 @@ mod checks;
 mod control;
 mod damping;
 mod departures;
+mod detail;
 mod drain;
 mod follow;
 mod heartbeat;

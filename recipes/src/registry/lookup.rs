@@ -1,6 +1,5 @@
 //! Reads services at one revision, selects instances, and lists services.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 
 use tenure_proto::etcdserverpb::{RangeRequest, RangeResponse};
@@ -11,8 +10,6 @@ use tenure_proto::tenure::v1::{
     LookupResponse, ProtectedService, Service, ServiceRange,
 };
 
-use super::hosts::{HostIndex, host_names};
-use super::instance::StoredInstance;
 use super::keys::Range;
 use super::mirror::{Mirror, Place};
 use super::policy;
@@ -70,30 +67,33 @@ impl<P: Primitives> Registry<P> {
         // The default cursor precedes all instances, and its revision selects the latest state.
         let after = request.after.unwrap_or_default();
         let view = self.view(&range, after.revision, freshness).await?;
-        let (mirror, revision) = (&view.state, view.revision);
-
-        let instances: Box<dyn Iterator<Item = Cow<'_, Instance>> + Send> = if request.detail {
-            let mut all = self.detail(request.services.as_ref(), mirror, revision).await?;
-            all.retain(|instance| sort_key(instance) > (after.service.as_str(), after.id.as_str()));
-            Box::new(all.into_iter().map(Cow::Owned))
-        } else {
-            Box::new(mirror.after((after.service, after.id)).map(|(_, instance)| Cow::Borrowed(&**instance)))
-        };
+        let revision = view.revision;
+        let services = request.services.as_ref();
+        let detail = if request.detail { Some(self.detail(services, &view).await?) } else { None };
+        let mirror = detail.as_ref().map_or(&view.state, |detail| &detail.state.mirror);
 
         let limit = if request.limit == 0 { INSTANCES_MAX } else { request.limit } as usize;
         let selector = request.selector.unwrap_or_default();
         // One extra instance shows whether there is another page.
-        let mut selected = instances
+        let mut selected = mirror
+            .after((after.service, after.id))
+            .map(|(_, instance)| &**instance)
             .filter(|instance| selects(&selector, instance))
             .take(limit + 1)
-            .map(Cow::into_owned)
+            .cloned()
             .collect::<Vec<Instance>>();
 
         let has_more = selected.len() > limit;
-        if let Some(views) = self.primitives.views() {
-            views.keep(&view, has_more);
-        }
         selected.truncate(limit);
+        if let Some(detail) = &detail {
+            selected.iter_mut().for_each(|instance| detail.state.fill_hosts(instance));
+        }
+
+        match (self.primitives.views(), &detail) {
+            (Some(views), Some(detail)) => views.keep(detail, has_more),
+            (Some(views), None) => views.keep(&view, has_more),
+            (None, _) => {}
+        }
         let next = selected.last().filter(|_| has_more).map(|last| {
             let (service, id) = sort_key(last);
             InstancePlace { service: service.to_owned(), id: id.to_owned(), revision }
@@ -102,47 +102,11 @@ impl<P: Primitives> Registry<P> {
         let mut services: Vec<&str> = selected.iter().map(|instance| sort_key(instance).0).collect();
         services.dedup();
         let protection_of = |service: &str| {
-            let protection = mirror.protection_status(service)?;
+            let protection = view.state.protection_status(service)?;
             Some(ProtectedService { service: service.to_owned(), protection: Some(protection) })
         };
         let protections = services.into_iter().filter_map(protection_of).collect();
         Ok(LookupResponse { header: response_header(revision), instances: selected, next, protections })
-    }
-
-    /// Returns the instances of `mirror` and the absent ones that have failed, with their hosts.
-    async fn detail(
-        &self,
-        services: Option<&ServiceRange>,
-        mirror: &Mirror,
-        revision: i64,
-    ) -> Result<Vec<Instance>, Failure> {
-        let range = match services.and_then(|services| services.which.as_ref()) {
-            Some(Which::Service(service)) => self.keys.departures(service),
-            Some(Which::Prefix(prefix)) => self.keys.all_departures(prefix),
-            None => self.keys.all_departures(""),
-        };
-        let mut instances: Vec<Instance> = mirror.instances().collect();
-        let add_absent = |kv| {
-            let Some(stored) = StoredInstance::decode(kv).filter(|stored| stored.record.failed) else {
-                return;
-            };
-            if mirror.instance(&stored.registration().service, &stored.registration().id).is_none() {
-                instances.push(Instance { absent: true, stale: false, ..stored.instance(false) });
-            }
-        };
-        self.scan(&range, revision, Freshness::Serializable, Scan::WithValues, add_absent).await?;
-        instances.sort_by(|one, other| sort_key(one).cmp(&sort_key(other)));
-
-        let mut index = HostIndex::default();
-        for instance in &mut instances {
-            instance.hosts = instance.registration.as_ref().map(host_names).unwrap_or_default();
-            index.add(&instance.hosts);
-        }
-        for Instance { hosts, .. } in &mut instances {
-            let owner = index.host_of(hosts).filter(|owner| *owner != hosts[0]).map(str::to_owned);
-            hosts.splice(..0, owner);
-        }
-        Ok(instances)
     }
 
     /// Returns the routable instances of a service, from this member's state.

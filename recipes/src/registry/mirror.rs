@@ -75,6 +75,13 @@ impl Mirror {
         self.set(kv, EventType::Put);
     }
 
+    /// Adds an instance that has no keys, unless one with its place exists.
+    pub(super) fn add_if_missing(&mut self, place: Place, instance: Instance) {
+        self.change_entry(place, |entry| {
+            entry.instance.get_or_insert_with(|| Arc::new(instance));
+        });
+    }
+
     /// Applies one revision.
     pub(super) fn update(&mut self, change: &Change) {
         for event in &change.events {

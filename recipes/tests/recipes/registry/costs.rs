@@ -95,20 +95,24 @@ fn minimum_does_not_count_protected_instances_for_a_live_one() {
 }
 
 #[test]
-fn later_pages_of_a_lookup_read_no_keys() {
-    let mut fixture = with_instances(30, 0);
-    let registry = fixture.registry.on(fixture.store.with_views());
-    let page = |after| {
-        let registry = registry.clone();
-        run(async move {
-            registry.lookup(LookupRequest { limit: 20, after, ..Default::default() }).await.unwrap()
-        })
-    };
-    let first = page(None);
-    fixture.register(instance("x", 1));
+fn later_pages_of_a_lookup_read_nothing() {
+    for detail in [false, true] {
+        let mut fixture = with_instances(30, 0);
+        let registry = fixture.registry.on(fixture.store.with_views());
+        let page = |after| {
+            let registry = registry.clone();
+            let request = LookupRequest { limit: 20, after, detail, ..Default::default() };
+            run(async move { registry.lookup(request).await.unwrap() })
+        };
+        let first = page(None);
+        fixture.register(instance("x", 1));
 
-    let keys = fixture.store.keys_read_by(|| assert_eq!(page(first.next).instances.len(), 10));
-    assert_eq!(keys, 0);
+        let before = fixture.store.calls();
+        assert_eq!(page(first.next).instances.len(), 10);
+        let after = fixture.store.calls();
+        // The one request checks that the revision is still available.
+        assert_eq!((after.keys - before.keys, after.ranges - before.ranges), (0, 1));
+    }
 }
 
 #[test]
