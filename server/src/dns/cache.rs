@@ -25,7 +25,7 @@ pub struct Cache<K, V> {
     entries: Mutex<BTreeMap<K, Entry<V>>>,
 }
 
-impl<K: Ord + Send + 'static, V: Send + Sync + 'static> Cache<K, V> {
+impl<K: Clone + Ord + Send + 'static, V: Send + Sync + 'static> Cache<K, V> {
     pub fn new(clock: Arc<dyn Clock>) -> Cache<K, V> {
         Cache { clock, entries: Mutex::default() }
     }
@@ -53,12 +53,15 @@ impl<K: Ord + Send + 'static, V: Send + Sync + 'static> Cache<K, V> {
         Ok(value.clone())
     }
 
-    /// Returns the entry of `key`. Replaces a missing or expired entry with an empty one. Clears
-    /// the whole cache if it is full.
+    /// Returns the entry of `key`. Replaces a missing or expired entry with an empty one. Evicts
+    /// one entry if the cache is full.
     fn entry(&self, key: K, is_current: impl Fn(&V) -> bool) -> Entry<V> {
         let mut entries = self.entries.lock();
         if entries.len() >= ENTRIES_MAX && !entries.contains_key(&key) {
-            bulk::discard(std::mem::take(&mut *entries));
+            // The preceding key is arbitrary for most clients, and needed last by one that goes in order.
+            let preceding = entries.range(..&key).next_back().or(entries.last_key_value());
+            let evicted = preceding.map(|(key, _)| key.clone());
+            bulk::discard(evicted.and_then(|key| entries.remove(&key)));
         }
 
         let entry = entries.entry(key).or_default();
@@ -69,5 +72,31 @@ impl<K: Ord + Send + 'static, V: Send + Sync + 'static> Cache<K, V> {
             bulk::discard(std::mem::take(entry));
         }
         entry.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::runtime::clock::ManualClock;
+
+    #[tokio::test]
+    async fn cache_that_is_slightly_too_small_serves_most_queries() {
+        const EXCESS: usize = 100;
+        let cache = Cache::new(Arc::new(ManualClock::starting_at(0)));
+
+        let mut loads = [0, 0];
+        for loads in &mut loads {
+            for key in 0..ENTRIES_MAX + EXCESS {
+                let load = async {
+                    *loads += 1;
+                    Ok(key)
+                };
+                assert_eq!(*cache.get(key, |_| true, load).await.unwrap(), key);
+            }
+        }
+
+        assert!(loads[1] <= 2 * EXCESS, "{loads:?}");
+        assert_eq!(cache.entries.lock().len(), ENTRIES_MAX);
     }
 }
