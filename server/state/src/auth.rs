@@ -24,6 +24,7 @@ mod stored;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use tenure_proto::authpb::{Permission, permission};
@@ -74,7 +75,8 @@ pub struct User {
     pub roles: BTreeSet<String>,
     /// Revision at which the user was added or last changed its password.
     pub credential: u64,
-    rights: Rights,
+    /// Shared by the users that have the same roles.
+    rights: Arc<Rights>,
 }
 
 /// A role's permissions by interval (`key` and `range_end`).
@@ -188,12 +190,32 @@ impl Auth {
         user.is_some_and(|user| !user.roles.contains(ROOT) && !user.rights.may_write(key, range_end))
     }
 
-    /// Computes a user's rights again after its roles or their permissions changed.
-    fn recompute_rights(&mut self, name: &str) {
-        let Some(user) = self.users.get_mut(name) else { return };
-        let granted = user.roles.iter().filter_map(|role| self.roles.get(role));
-        user.rights = Rights::of(granted.flat_map(Role::permissions));
+    /// Sets a user's rights after its roles changed, to those of another user with the same roles if
+    /// there is one.
+    fn update_rights(&mut self, name: &str) {
+        let Some(user) = self.users.get(name) else { return };
+        let peer = self.users.iter().find(|(other, peer)| peer.roles == user.roles && *other != name);
+        let rights =
+            peer.map_or_else(|| rights_of(&user.roles, &self.roles), |(_, peer)| peer.rights.clone());
+
+        if let Some(user) = self.users.get_mut(name) {
+            user.rights = rights;
+        }
     }
+
+    /// Computes the rights of the selected users again, once for each set of roles.
+    fn recompute_rights(&mut self, is_selected: impl Fn(&User) -> bool) {
+        let mut computed = BTreeMap::new();
+        for User { roles, rights, .. } in self.users.values_mut().filter(|user| is_selected(user)) {
+            let roles = &*roles;
+            *rights = computed.entry(roles).or_insert_with(|| rights_of(roles, &self.roles)).clone();
+        }
+    }
+}
+
+/// Returns the union of the permissions of the `granted` roles that exist.
+fn rights_of(granted: &BTreeSet<String>, roles: &BTreeMap<String, Role>) -> Arc<Rights> {
+    Arc::new(Rights::of(granted.iter().filter_map(|role| roles.get(role)).flat_map(Role::permissions)))
 }
 
 /// Returns whether a permission of this type allows reading, and whether it allows writing. An

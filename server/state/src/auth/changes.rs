@@ -143,7 +143,7 @@ impl Auth {
             return Ok(None);
         }
 
-        self.recompute_rights(&grant.user);
+        self.update_rights(&grant.user);
         Ok(Some(vec![self.user_write(&grant.user)]))
     }
 
@@ -158,7 +158,7 @@ impl Auth {
             return Err(AuthRefusal::RoleNotGranted);
         }
 
-        self.recompute_rights(&revoke.name);
+        self.update_rights(&revoke.name);
         Ok(vec![self.user_write(&revoke.name)])
     }
 
@@ -181,12 +181,11 @@ impl Auth {
         }
         self.roles.remove(name).ok_or(AuthRefusal::RoleNotFound)?;
 
-        let mut writes = vec![self.role_write(name)];
+        let mut writes = self.role_changed(name);
         for user in self.users_with_role(name) {
             if let Some(user) = self.users.get_mut(&user) {
                 user.roles.remove(name);
             }
-            self.recompute_rights(&user);
             writes.push(self.user_write(&user));
         }
         Ok(writes)
@@ -217,9 +216,7 @@ impl Auth {
 
     /// Recomputes the rights of the role's users, and returns the write for the role.
     fn role_changed(&mut self, name: &str) -> Vec<Write> {
-        for user in self.users_with_role(name) {
-            self.recompute_rights(&user);
-        }
+        self.recompute_rights(|user| user.roles.contains(name));
         vec![self.role_write(name)]
     }
 

@@ -87,9 +87,7 @@ impl Auth {
 
     /// Computes the rights of all users once everything is restored.
     pub(crate) fn finish_restore(&mut self) {
-        for name in self.users.keys().cloned().collect::<Vec<_>>() {
-            self.recompute_rights(&name);
-        }
+        self.recompute_rights(|_| true);
     }
 }
 

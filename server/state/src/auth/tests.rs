@@ -233,6 +233,35 @@ fn lease_change_requires_write_access_to_its_keys() {
 }
 
 #[test]
+fn users_with_equal_roles_share_their_rights() {
+    let permit = |role: &str| {
+        let perm = Permission {
+            perm_type: Type::Write.into(),
+            key: role.to_owned().into(),
+            ..Permission::default()
+        };
+        Change::RoleGrantPermission(AuthRoleGrantPermissionRequest {
+            name: role.to_owned(),
+            perm: Some(perm),
+        })
+    };
+    let mut auth = Auth::default();
+    let mut apply = |changes: &[Change]| {
+        for change in changes {
+            auth.change(change).unwrap();
+        }
+        let [a, b] = ["a", "b"].map(|name| auth.users[name].rights.clone());
+        (Arc::ptr_eq(&a, &b), [&a, &b].map(|rights| [b"x", b"y"].map(|key| rights.may_write(key, &[]))))
+    };
+
+    apply(&[add_user("a"), add_user("b"), Change::RoleAdd("x".into()), Change::RoleAdd("y".into())]);
+    assert_eq!(apply(&[grant_role("a", "x"), grant_role("b", "x")]), (true, [[false, false]; 2]));
+    assert_eq!(apply(&[permit("x"), permit("y")]), (true, [[true, false]; 2]));
+    assert_eq!(apply(&[grant_role("b", "y")]), (false, [[true, false], [true, true]]));
+    assert_eq!(apply(&[Change::RoleDelete("x".into())]), (false, [[false, false], [false, true]]));
+}
+
+#[test]
 fn rights_of_lease_owners_wait_for_their_feature_level() {
     let grant = |id| Operation::LeaseGrant(LeaseGrant { id, ttl: 60, ends_with_keys: false });
     let attach = |key: &str, lease| {
