@@ -82,7 +82,12 @@ pub async fn instances(
     service: Option<&str>,
     detail: bool,
 ) -> Result<LookupResponse, Error> {
-    let services = Some(ServiceRange { which: service.map(|name| Which::Service(name.to_owned())) });
+    lookup(client, service.map(|name| Which::Service(name.to_owned())), detail).await
+}
+
+/// Like [`instances`], for any range of services.
+pub async fn lookup(client: &Client, which: Option<Which>, detail: bool) -> Result<LookupResponse, Error> {
+    let services = Some(ServiceRange { which });
     let request = |after| LookupRequest { services: services.clone(), detail, after, ..Default::default() };
     let read = async |after| client.admin().lookup(request(after)).await;
 

@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
+use tenure_harness::http;
 use tenure_proto::etcdserverpb::PutRequest;
 
 use crate::fixture::running::{Running, until};
@@ -43,6 +44,20 @@ impl Setup {
 
     fn run(&self, args: &[&str]) -> String {
         run_ok(&self.args(args))
+    }
+
+    fn port(&self) -> u16 {
+        self.endpoint.rsplit(':').next().unwrap().parse().unwrap()
+    }
+
+    /// Returns the number of calls of a gRPC method that the member has received.
+    fn calls(&self, method: &str) -> usize {
+        let (_, metrics) = http::get(self.port(), "/metrics");
+        let label = format!("grpc_method=\"{method}\"");
+        let line = metrics
+            .lines()
+            .find(|line| line.starts_with("grpc_server_started_total") && line.contains(&label));
+        line.unwrap().rsplit(' ').next().unwrap().parse().unwrap()
     }
 
     fn read(&self, name: &str) -> String {
@@ -237,4 +252,36 @@ fn orphan_of_a_hook_is_adopted_and_reaped() {
     until("the orphan is adopted", || children(rendering.pid()) == [orphan]);
     kill_process(orphan, Signal::KILL).unwrap();
     until("the orphan is reaped", || children(rendering.pid()).is_empty());
+}
+
+#[test]
+fn listed_services_are_read_with_a_few_calls() {
+    let setup = Setup::start();
+    let ids: Vec<String> = (10..30).map(|number| number.to_string()).collect();
+    for id in &ids {
+        let registration = serde_json::json!({ "registration": {
+            "service": format!("s{id}"), "id": id, "incarnation": 1, "ttl_s": 600,
+            "endpoints": [{ "host": "127.0.0.1", "port": 80 }],
+        }});
+        http::post(setup.port(), "/v1/registry/register", &registration.to_string());
+    }
+
+    let source =
+        "{% for name in services() %}{% for one in service(name) %}{{ one.id }}{% endfor %}{% endfor %}";
+    assert_eq!(setup.run(&["render", "--dry-run", &setup.template("all", source)]), ids.concat());
+    assert_eq!(setup.calls("Lookup"), 5);
+}
+
+#[test]
+fn template_with_more_keys_than_watches_follows_each_of_them() {
+    let setup = Setup::start();
+    let pair =
+        setup.template("many", "{% for n in range(100) %}{{ key('k' ~ n) | default('') }}{% endfor %}.");
+    let _render = Running::start(&setup.args(&["render", &pair]));
+    setup.wait_for("many", ".");
+
+    for (key, content) in [("k0", "x."), ("k5-unused", "x."), ("k99", "xx.")] {
+        setup.run(&["put", key, "x"]);
+        setup.wait_for("many", content);
+    }
 }

@@ -204,8 +204,16 @@ impl Watch {
     /// Waits until the keys may have changed: a change arrives, or the watch has reconnected. For
     /// callers that then read the keys again. Unlike [`Watch::next`], this covers a cluster that
     /// lost its history and has passed the watch's revision again.
-    pub async fn invalidated(mut self) -> Result<(), Error> {
-        while self.ready.is_empty() && self.creations <= 1 {
+    pub async fn invalidated(self) -> Result<(), Error> {
+        self.invalidated_by(|_| true).await
+    }
+
+    /// Like [`Watch::invalidated`], but ignores the changes of keys that are not relevant.
+    pub async fn invalidated_by(mut self, is_relevant: impl Fn(&[u8]) -> bool) -> Result<(), Error> {
+        let has_relevant_key = |event: Event| event.kv.is_some_and(|kv| is_relevant(&kv.key));
+        while self.creations <= 1
+            && !self.ready.drain(..).flat_map(|change| change.events).any(has_relevant_key)
+        {
             if let Some(error) = self.error {
                 return Err(error);
             }

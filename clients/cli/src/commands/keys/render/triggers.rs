@@ -1,6 +1,7 @@
 //! Detects when the files must be rendered again: a value, a template or an output file has
 //! changed, or SIGHUP has arrived.
 
+use std::cmp::Reverse;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -59,9 +60,7 @@ impl Triggers {
         record_versions(&mut self.outputs);
 
         let (dependencies, revision) = values.dependencies();
-        self.ranges = dependencies.iter().flat_map(key_ranges).collect();
-        self.ranges.sort();
-        self.ranges.dedup();
+        self.ranges = outermost(dependencies.iter().flat_map(key_ranges).collect());
         self.revision = revision;
     }
 
@@ -115,21 +114,37 @@ fn prefix_range(prefix: Vec<u8>) -> KeyRange {
     (if prefix.is_empty() { vec![0] } else { prefix }, end)
 }
 
-/// Waits for a change after `revision` in any of the sorted ranges, or until a watch reconnects or
-/// fails. Never returns if there are no ranges.
+/// Sorts ranges of keys and of prefixes, and removes those that lie within another.
+fn outermost(mut ranges: Vec<KeyRange>) -> Vec<KeyRange> {
+    // Of the ranges with the same first key, the widest comes first.
+    ranges.sort_by_cached_key(|(key, end)| (key.clone(), Reverse((end.is_empty(), end.clone()))));
+    ranges.dedup_by(|(key, _), outer| contains(std::slice::from_ref(outer), key));
+    ranges
+}
+
+/// Returns whether `key` is in one of the [`outermost`] ranges.
+fn contains(ranges: &[KeyRange], key: &[u8]) -> bool {
+    let started = &ranges[..ranges.partition_point(|(first, _)| first.as_slice() <= key)];
+    started.last().is_some_and(|(_, end)| end.is_empty() || key < end.as_slice())
+}
+
+/// Waits for a change after `revision` in any of the [`outermost`] ranges, or until a watch reconnects
+/// or fails. Never returns if there are no ranges.
 async fn wait_for_change(client: &Client, ranges: &[KeyRange], revision: i64) {
-    let Some((first_key, _)) = ranges.first() else { return std::future::pending().await };
+    let Some(((first_key, _), (_, last_end))) = ranges.first().zip(ranges.last()) else {
+        return std::future::pending().await;
+    };
+    let is_relevant = |key: &[u8]| contains(ranges, key);
 
-    // Too many ranges share one watch that covers them all. An empty end means no upper bound.
-    let last_end = ranges.iter().map(|(_, end)| end).max_by_key(|end| (end.is_empty(), *end));
-    let covering = [(first_key.clone(), last_end.cloned().unwrap_or_default())];
-    let ranges = if ranges.len() > WATCHES_MAX { &covering } else { ranges };
+    // Too many ranges share one watch that covers them all.
+    let covering = [(first_key.clone(), last_end.clone())];
+    let watched = if ranges.len() > WATCHES_MAX { &covering } else { ranges };
 
-    let watches = ranges.iter().map(|(key, end)| {
+    let watches = watched.iter().map(|(key, end)| {
         // In a watch request, a zero byte as the end means no upper bound.
         let end = if end.is_empty() { &[0][..] } else { end };
         let builder = client.watch(key).to(end).from(revision + 1);
-        async move { builder.await?.invalidated().await }.boxed()
+        async move { builder.await?.invalidated_by(is_relevant).await }.boxed()
     });
 
     // The delay keeps a failing watch from causing passes in a tight loop.
@@ -148,5 +163,24 @@ async fn wait_for_outage(client: &Client, range: Option<&KeyRange>) -> Failure {
         if let Some(failure) = failure.filter(Failure::had_no_response) {
             return failure;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nested_ranges_are_merged_and_keys_between_ranges_are_ignored() {
+        let key = |key: &str| Dependency::Key(key.into());
+        let keys = |prefix: &str| Dependency::Keys(prefix.into());
+        let ranges_of = |all: &[Dependency]| outermost(all.iter().flat_map(key_ranges).collect());
+
+        let ranges = ranges_of(&[key("d"), key("b/"), keys("b/1"), keys("b/"), key("b/2"), key("d")]);
+        assert_eq!(ranges, ranges_of(&[keys("b/"), key("d")]));
+        let found = ["a", "b/", "b/9", "c", "d", "d1"].map(|key| contains(&ranges, key.as_bytes()));
+        assert_eq!(found, [false, true, true, false, true, false]);
+
+        assert_eq!(ranges_of(&[key("a"), keys("")]), [(vec![0], Vec::new())]);
     }
 }

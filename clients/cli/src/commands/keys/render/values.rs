@@ -8,6 +8,7 @@ use minijinja::Value;
 use parking_lot::Mutex;
 use tenure_client::Client;
 use tenure_client::proto::etcdserverpb::ResponseHeader;
+use tenure_client::proto::tenure::v1::service_range::Which;
 use tenure_client::proto::tenure::v1::{ElectionLeaderRequest, Instance};
 use tenure_recipes::election::is_starting;
 use tenure_recipes::registry::{has_tag, traffic_shares};
@@ -17,6 +18,12 @@ use crate::failure::Failure;
 use crate::output::instances::health_name;
 use crate::output::{elections, escape};
 use crate::pages;
+
+/// Number of services that are read one by one before all that `services()` has listed are read at once.
+const SINGLE_LOOKUPS_MAX: usize = 4;
+
+/// The instances of all services with a prefix, by service, and their revision.
+type Listing = (BTreeMap<String, Vec<Instance>>, i64);
 
 /// A value that a template uses.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,6 +56,8 @@ struct State {
     services: BTreeSet<String>,
     tags: BTreeSet<String>,
     warnings: BTreeSet<String>,
+    /// The prefixes that `services()` has listed, with their instances once these are read.
+    listings: BTreeMap<String, Option<Arc<Listing>>>,
     /// The revision of the first read, or 0 before it. No value is older.
     revision: i64,
     /// The message of a read without a response. Later reads fail at once instead of timing out too.
@@ -184,14 +193,43 @@ impl Values {
 
     /// Reads all instances of a service. The revision is the first page's.
     async fn read_instances(&self, service: &str) -> Result<(Vec<Instance>, i64), Failure> {
-        let found = pages::instances(&self.client, Some(service), false).await?;
+        let read = if let Some((services, revision)) = self.listing_with(service).await?.as_deref() {
+            (services.get(service).cloned().unwrap_or_default(), *revision)
+        } else {
+            let found = pages::instances(&self.client, Some(service), false).await?;
+            (found.instances, revision_of(found.header))
+        };
         self.state.lock().services.insert(service.to_owned());
-        Ok((found.instances, revision_of(found.header)))
+        Ok(read)
+    }
+
+    /// Returns the instances of a listed prefix of `service`, if the templates use many services.
+    async fn listing_with(&self, service: &str) -> Result<Option<Arc<Listing>>, Failure> {
+        let prefix = {
+            let state = self.state.lock();
+            match state.listings.iter().find(|(prefix, _)| service.starts_with(*prefix)) {
+                Some((_, Some(listing))) => return Ok(Some(listing.clone())),
+                Some((prefix, None)) if state.services.len() >= SINGLE_LOOKUPS_MAX => prefix.clone(),
+                Some(_) | None => return Ok(None),
+            }
+        };
+
+        let found = pages::lookup(&self.client, Some(Which::Prefix(prefix.clone())), false).await?;
+        let mut services: BTreeMap<String, Vec<Instance>> = BTreeMap::new();
+        for instance in found.instances {
+            let name = instance.registration.as_ref().map(|registration| registration.service.clone());
+            services.entry(name.unwrap_or_default()).or_default().push(instance);
+        }
+
+        let listing = Some(Arc::new((services, revision_of(found.header))));
+        self.state.lock().listings.insert(prefix, listing.clone());
+        Ok(listing)
     }
 
     /// Reads the names of the services, in order. The revision is that of the first page.
     async fn read_service_names(&self, prefix: &str) -> Result<(Value, i64), Failure> {
         let (services, revision) = pages::services(&self.client, prefix).await?;
+        self.state.lock().listings.insert(prefix.to_owned(), None);
         Ok((services.into_iter().map(|service| escape(&service.name)).collect(), revision))
     }
 }
