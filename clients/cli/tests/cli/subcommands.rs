@@ -4,6 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
+use tenure_harness::{Server, http};
 
 use crate::fixture::running::until;
 use crate::fixture::single::Single;
@@ -234,4 +235,35 @@ fn listings_continue_after_their_first_page() {
         json_of(&["ls", "jobs", "-o", "json", "--endpoints", &address])["jobs"].as_array().unwrap().len(),
         JOBS
     );
+}
+
+#[test]
+fn queue_and_show_warn_if_they_omit_waiters() {
+    let server = Server::start();
+    let endpoint = server.endpoint();
+    let port = endpoint.rsplit(':').next().unwrap().parse().unwrap();
+    http::post(port, "/v3/lease/grant", r#"{"ID": 1, "TTL": 600}"#);
+    let acquire = |owner: usize| {
+        let request = json!({
+            "locks": [{ "name": "hot" }], "session_id": 1, "owner_id": owner.to_string(),
+            "wait_ms": 1, "keep_place": true,
+        });
+        http::post(port, "/v1/locks/acquire", &request.to_string());
+    };
+    let warning_of = |subcommand| {
+        String::from_utf8(tenure(&["--endpoints", &endpoint, subcommand, "hot"]).stderr).unwrap()
+    };
+
+    // One holder and 1,000 waiters.
+    std::thread::scope(|scope| {
+        for first in 0..8 {
+            scope.spawn(move || (first..=1_000).step_by(8).for_each(acquire));
+        }
+    });
+    assert_eq!(warning_of("queue"), "");
+
+    acquire(1_001);
+    for subcommand in ["queue", "show"] {
+        assert_eq!(warning_of(subcommand), "tenure: only 1000 of the 1001 waiters are listed\n");
+    }
 }

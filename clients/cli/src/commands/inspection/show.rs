@@ -13,8 +13,11 @@ use crate::failure::Failure;
 use crate::output::elections::{CANDIDATES, TERMS, format_leader};
 use crate::output::jobs::{JOBS, LastRun};
 use crate::output::locks::{self, HOLDERS, LOCKS};
-use crate::output::{Format, Output, escape, instances, print_json, print_line, problems};
+use crate::output::{Format, Output, escape, instances, print_json, print_line, problems, warn};
 use crate::{duration, labels};
+
+/// Maximum number of holders, and of waiters, that a member lists.
+const LISTED_MAX: i64 = 1_000;
 
 const SHOW: &str = "\
 Shows every lock, election and service with this name. For the lock of a job that runs with
@@ -105,6 +108,9 @@ async fn describe_lock(client: &Client, name: &str) -> Result<Option<(String, Va
         return Ok(None);
     }
 
+    warn_if_cut("holders", state.holders.len(), summary.holder_count);
+    warn_if_cut("waiters", state.waiters.len(), summary.waiter_count);
+
     let mut text = format!("lock {}\n", escape(name));
     text.push_str(&if is_free { "free".to_owned() } else { lock_text(&state, &summary) });
     let mut json = LOCKS.object(&summary);
@@ -141,8 +147,15 @@ fn lock_text(state: &InspectLockResponse, summary: &LockSummary) -> String {
 }
 
 pub async fn inspect_lock(client: &Client, name: &str) -> Result<InspectLockResponse, Failure> {
-    let request = InspectLockRequest { name: name.to_owned(), limit: 1_000 };
+    let request = InspectLockRequest { name: name.to_owned(), limit: LISTED_MAX };
     Ok(client.admin().inspect_lock(request).await?)
+}
+
+/// Warns if a list from [`inspect_lock`] has reached its limit, and lacks some of the `total`.
+pub fn warn_if_cut(kind: &str, listed: usize, total: i64) {
+    if listed as i64 == LISTED_MAX && total > LISTED_MAX {
+        warn(&format!("only {LISTED_MAX} of the {total} {kind} are listed"));
+    }
 }
 
 /// Returns the election as text and JSON, or `None` if it has never had a leader and has no

@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use crate::commands::inspection::show::inspect_lock;
+use crate::commands::inspection::show::{inspect_lock, warn_if_cut};
 use crate::connection::Endpoints;
 use crate::failure::Failure;
 use crate::output::{Output, locks};
@@ -25,6 +25,8 @@ pub struct Queue {
 impl Queue {
     pub async fn run(self) -> Result<(), Failure> {
         let state = inspect_lock(&self.endpoints.client()?, &self.name).await?;
-        locks::queue(&state.waiters).print(self.output.format)
+        locks::queue(&state.waiters).print(self.output.format)?;
+        warn_if_cut("waiters", state.waiters.len(), state.lock.map_or(0, |lock| lock.waiter_count));
+        Ok(())
     }
 }
