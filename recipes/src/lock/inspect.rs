@@ -1,5 +1,6 @@
 //! Describes one lock for people and tools: its holders, its queue, and what the queue waits for.
 
+use futures::{StreamExt, TryStreamExt, stream};
 use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::{
@@ -19,6 +20,8 @@ pub const SUMMARY_HOLDERS_MAX: usize = 16;
 /// Maximum number of holders, and of waiters, in an inspection.
 pub const LIMIT_MAX: i64 = 1_000;
 const DEFAULT_LIMIT: i64 = 100;
+/// Number of leases that are looked up at once, so that they share a round trip to the leader.
+const LOOKUPS_AT_ONCE: usize = 64;
 /// Reported instead of a time that has not been looked up.
 const UNKNOWN_S: i64 = -1;
 
@@ -65,8 +68,10 @@ pub async fn inspect<P: Primitives>(
 /// Sets each holder's remaining and granted TTL. They are not stored in keys, so each holder takes
 /// a lease lookup. They stay unknown if the session has ended.
 async fn fill_lease_times<P: Primitives>(primitives: &P, holders: &mut [LockHolder]) -> Result<(), Failure> {
-    for holder in holders {
-        if let Some(ttl) = primitives.time_to_live(holder.session_id).await? {
+    let lookups: Vec<_> = holders.iter().map(|holder| primitives.time_to_live(holder.session_id)).collect();
+    let times: Vec<_> = stream::iter(lookups).buffered(LOOKUPS_AT_ONCE).try_collect().await?;
+    for (holder, ttl) in holders.iter_mut().zip(times) {
+        if let Some(ttl) = ttl {
             holder.remaining_s = ttl.remaining_s;
             holder.ttl_s = ttl.granted_s;
         }

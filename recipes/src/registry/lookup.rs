@@ -145,7 +145,8 @@ impl<P: Primitives> Registry<P> {
         let mut services = Vec::with_capacity(response.kvs.len());
         for kv in &response.kvs {
             let Some(name) = self.keys.parse_policy_key(&kv.key) else { continue };
-            let view = self.view(&self.keys.service(&name), revision, Freshness::Linearizable).await?;
+            // The leader has confirmed the revision, and need not be asked again for each service.
+            let view = self.view(&self.keys.service(&name), revision, Freshness::Serializable).await?;
             services.push(service_summary(name, kv, &view.state));
         }
         Ok(ListServicesResponse { header: response_header(revision), services, more: response.more })

@@ -156,6 +156,14 @@ fn readers_of_a_shared_view_are_charged_for_its_instances() {
 }
 
 #[test]
+fn list_of_services_asks_the_leader_once() {
+    let fixture = with_instances(3, 0);
+    let (registry, before) = (fixture.registry.clone(), fixture.store.calls());
+    let listed = run(async move { registry.list_services(ListServicesRequest::default()).await.unwrap() });
+    assert_eq!((listed.services.len(), fixture.store.calls().linearizable - before.linearizable), (1, 1));
+}
+
+#[test]
 fn watcher_that_resumes_at_another_revision_keeps_no_copy() {
     let mut fixture = with_instances(30, 0);
     let registry = fixture.registry.on(fixture.store.with_views());

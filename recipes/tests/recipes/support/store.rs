@@ -44,6 +44,8 @@ pub enum Fault {
 pub struct Calls {
     pub txns: usize,
     pub ranges: usize,
+    /// Of the ranges, those that need the leader.
+    pub linearizable: usize,
     pub watches: usize,
     /// Changes delivered to watchers.
     pub changes: usize,
@@ -319,6 +321,7 @@ impl Primitives for Store {
     async fn range(&self, mut range: RangeRequest) -> Result<RangeResponse, Failure> {
         let mut server = self.server();
         server.calls.ranges += 1;
+        server.calls.linearizable += usize::from(!range.serializable);
 
         let revision = server.make_stale(&mut range);
         let mut response = server.solo.range(&range).map_err(|refusal| server.failure(&refusal))?;
