@@ -364,8 +364,11 @@ fn write_that_is_refused_anyway_raises_no_alarm() {
     caller.login("stranger").assert_status(403, "/v3/kv/put", &write(150_000));
     assert!(alarms(&root).is_null());
 
-    root.assert_status(429, "/v3/kv/put", &write(150_000));
-    assert_eq!(alarms(&root)[0]["alarm"], "NOSPACE");
+    // The store is nearly empty, so the member can clear the alarm at any time.
+    eventually("the alarm", TIMEOUT, || {
+        root.assert_status(429, "/v3/kv/put", &write(150_000));
+        (alarms(&root)[0]["alarm"] == "NOSPACE").then_some(())
+    });
 }
 
 #[test]
