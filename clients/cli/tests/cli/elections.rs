@@ -128,7 +128,7 @@ fn quorum_waits_for_slow_final_ranks_and_fails_a_transfer_to_a_lagging_replica()
     until("a third replica stands", || election(&member)["candidates"][0] == "second");
     let (code, stderr) = member.err("transfer db --to lagging");
     assert!(code == 1 && stderr.contains("lagging is behind"), "{code}: {stderr}");
-    assert!(!stderr.contains("nobody leads"), "{stderr}");
+    assert!(stderr.contains("term has ended") && !stderr.contains("nobody leads"), "{stderr}");
     assert_eq!(election(&member)["term"]["leader"], "second");
 }
 

@@ -86,6 +86,7 @@ impl Transfer {
         };
 
         let mut is_requested = false;
+        let mut has_ended = false;
         let mut events = client.admin().transfer(request);
         loop {
             let event = events.next().await?;
@@ -95,6 +96,7 @@ impl Transfer {
                     print_line("requested a handover from the leader")?;
                 }
                 Phase::Vacant => {
+                    has_ended = true;
                     print_line("the leader's term has ended; waiting for the successor")?;
                     if let Some(leader) = &leader
                         && !self.skip_delay
@@ -115,7 +117,9 @@ impl Transfer {
                     return Err(Failure::failed(format!("{text}; see `tenure why`")));
                 }
                 Phase::Aborted => {
-                    return Err(Failure::failed(abort_message(event.reason(), &self.to, &state.candidates)));
+                    let cause = abort_message(event.reason(), &self.to, &state.candidates);
+                    let effect = if has_ended { "; the leader's term has ended nevertheless" } else { "" };
+                    return Err(Failure::failed(cause + effect));
                 }
                 Phase::Progress if !is_requested => {
                     warn(&format!("waiting for {} to renew its session", self.to))
