@@ -1,5 +1,7 @@
 //! Reads and replaces an election's policy.
 
+use std::collections::BTreeSet;
+
 use prost::Message;
 use tenure_proto::etcdserverpb::TxnRequest;
 use tenure_proto::tenure::v1::election_policy::{Preemption, Replicas};
@@ -33,6 +35,7 @@ impl<P: Primitives> Elections<P> {
     pub async fn check_quorum(&self, name: &str, policy: &ElectionPolicy) -> Result<(), Error> {
         validate::name(name)?;
         let state = self.read(&self.keys(name), Candidates::None).await?;
+        check_list_change(policy, &state)?;
         let policy = completed(policy, &state)?;
         let current = state.policy;
 
@@ -78,6 +81,34 @@ impl<P: Primitives> Elections<P> {
             }
         }
     }
+}
+
+/// Refuses a list whose quorum could miss commits. Only a leader can copy them to the next list, and only
+/// the majorities of lists that differ by one replica overlap.
+fn check_list_change(policy: &ElectionPolicy, state: &State) -> Result<(), Refusal> {
+    let current = &state.policy.eligibility;
+    let before: BTreeSet<&String> = current.replicas.iter().collect();
+    let after: BTreeSet<&String> = policy.replicas.iter().flat_map(|replicas| &replicas.ids).collect();
+
+    // A list from before a recovery says nothing about where the commits are.
+    let may_have_commits = state.policy.has_quorum()
+        && state.last_leader().is_some()
+        && !current.may_be_outdated(state.last_leader(), state.cluster_id);
+    if policy.confirmed || !may_have_commits || before.is_empty() || after.is_empty() {
+        return Ok(());
+    }
+
+    let remedy = match before.symmetric_difference(&after).count() {
+        0 => return Ok(()),
+        1 if state.has_leader => return Ok(()),
+        1 => "wait for a leader",
+        _ => "add or remove one replica at a time, while a leader works",
+    };
+    let text = format!(
+        "a quorum of the new list could miss acknowledged commits; {remedy}, or accept that with \
+         `confirmed` (--yes)"
+    );
+    Err(Refusal::new(Reason::Invalid, text))
 }
 
 /// Makes `txn` replace the latest term with an ended one that has `epoch` and no leader. The history lacks
@@ -138,6 +169,7 @@ fn completed(requested: &ElectionPolicy, state: &State) -> Result<ElectionPolicy
     Ok(ElectionPolicy {
         replicas_cluster_id: if is_set_again { state.cluster_id } else { current.replicas_cluster_id },
         after_epoch: 0,
+        confirmed: false,
         quorum: Some(quorum).filter(|quorum| *quorum > 0),
         quorum_chosen: quorum > 0 && (was_chosen || is_named),
         replicas: (!ids.is_empty()).then_some(Replicas { ids }),

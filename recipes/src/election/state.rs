@@ -353,6 +353,7 @@ impl Policy {
             replicas: (!ids.is_empty()).then_some(Replicas { ids }),
             quorum_chosen: false,
             after_epoch: 0,
+            confirmed: false,
         }
     }
 

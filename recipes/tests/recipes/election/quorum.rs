@@ -366,6 +366,31 @@ fn only_an_existing_quorum_may_lack_its_list() {
 }
 
 #[test]
+fn list_changes_by_one_replica_under_a_leader_unless_confirmed() {
+    let is_allowed = |fixture: &Fixture, ids: &str, confirmed| {
+        let policy = ElectionPolicy { confirmed, ..listing(&ids.split(',').collect::<Vec<_>>()) };
+        let elections = fixture.elections();
+        let result = run(async move { elections.check_quorum(NAME, &policy).await });
+        result.inspect_err(|error| assert!(error.to_string().contains("could miss"), "{error}")).is_ok()
+    };
+    let lists = ["c,b,a", "a,b,c,d", "a,b", "b,c,d", "a,b,c,d,e"];
+
+    let unused = Fixture::with(SESSIONS);
+    unused.set_policy(listing(&["a", "b", "c"]));
+    assert_eq!(lists.map(|ids| is_allowed(&unused, ids, false)), [true; 5]);
+
+    let fixture = three_replicas();
+    assert_eq!(lists.map(|ids| is_allowed(&fixture, ids, false)), [true, true, true, false, false]);
+
+    fixture.resign(fixture.token());
+    assert_eq!(lists.map(|ids| is_allowed(&fixture, ids, false)), [true, false, false, false, false]);
+    assert_eq!(lists.map(|ids| is_allowed(&fixture, ids, true)), [true; 5]);
+
+    fixture.store.restore();
+    assert_eq!(lists.map(|ids| is_allowed(&fixture, ids, false)), [true; 5], "after a recovery");
+}
+
+#[test]
 fn invalid_list_of_replicas_is_refused() {
     let fixture = Fixture::with(SESSIONS);
     for (policy, text) in [

@@ -62,6 +62,8 @@ async fn set_list(context: &Context, list: &BTreeSet<usize>, surplus: usize) -> 
     let policy = ElectionPolicy {
         replicas: Some(Replicas { ids: list.iter().copied().map(instance_id).collect() }),
         quorum: Some((list.len() / 2 + 1 + surplus).min(list.len()) as i64),
+        // The term may have ended since its commit on the current list.
+        confirmed: true,
         ..ElectionPolicy::default()
     };
     let request = ElectionPolicyRequest { name: ELECTION.name.into(), set: Some(policy) };

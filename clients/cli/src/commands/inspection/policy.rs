@@ -86,6 +86,9 @@ pub struct Election {
     /// unless one was chosen
     #[arg(long, value_name = "ID,...", value_delimiter = ',', value_parser = parse_replica)]
     replicas: Vec<String>,
+    /// Change the list in a vacancy, or by several replicas, although a failover can then lose commits
+    #[arg(long, requires = "replicas")]
+    yes: bool,
     /// Accept any ID again; with --quorum 0
     #[arg(long, conflicts_with = "replicas")]
     no_replicas: bool,
@@ -256,6 +259,7 @@ impl Election {
             policy.quorum = quorum;
             policy.replicas = Some(Replicas { ids });
             policy.replicas_cluster_id = 0;
+            policy.confirmed = self.yes;
         }
         set_if_some(&mut policy.after_epoch, self.after_epoch);
         set_if_some(&mut policy.settle_s, self.settle.map(whole_seconds));

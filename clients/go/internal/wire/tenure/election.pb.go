@@ -3324,7 +3324,10 @@ type ElectionPolicy struct {
 	ReplicasClusterId uint64 `protobuf:"varint,11,opt,name=replicas_cluster_id,json=replicasClusterId,proto3" json:"replicas_cluster_id,omitempty"`
 	// In a request: let the next term have an epoch above this one, which replicas have seen before a
 	// recovery. The election must be vacant, unless it has reached that epoch. Not stored.
-	AfterEpoch    int64 `protobuf:"varint,12,opt,name=after_epoch,json=afterEpoch,proto3" json:"after_epoch,omitempty"`
+	AfterEpoch int64 `protobuf:"varint,12,opt,name=after_epoch,json=afterEpoch,proto3" json:"after_epoch,omitempty"`
+	// In a request: change the list in a vacancy, or by more than one replica. After the first term, that
+	// is otherwise refused, because the next quorum could miss commits. Not stored.
+	Confirmed     bool `protobuf:"varint,13,opt,name=confirmed,proto3" json:"confirmed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3441,6 +3444,13 @@ func (x *ElectionPolicy) GetAfterEpoch() int64 {
 		return x.AfterEpoch
 	}
 	return 0
+}
+
+func (x *ElectionPolicy) GetConfirmed() bool {
+	if x != nil {
+		return x.Confirmed
+	}
+	return false
 }
 
 type ElectionPolicyRequest struct {
@@ -4714,7 +4724,7 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\aOutcome\x12\x0f\n" +
 	"\vUNSPECIFIED\x10\x00\x12\v\n" +
 	"\aDEPOSED\x10\x01\x12\x0f\n" +
-	"\vNOT_CURRENT\x10\x02\"\xf0\x05\n" +
+	"\vNOT_CURRENT\x10\x02\"\x8e\x06\n" +
 	"\x0eElectionPolicy\x12\x19\n" +
 	"\bsettle_s\x18\x01 \x01(\x03R\asettleS\x12 \n" +
 	"\flock_delay_s\x18\x02 \x01(\x03R\n" +
@@ -4733,7 +4743,8 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	" \x01(\bR\fquorumChosen\x12.\n" +
 	"\x13replicas_cluster_id\x18\v \x01(\x04R\x11replicasClusterId\x12\x1f\n" +
 	"\vafter_epoch\x18\f \x01(\x03R\n" +
-	"afterEpoch\x1aA\n" +
+	"afterEpoch\x12\x1c\n" +
+	"\tconfirmed\x18\r \x01(\bR\tconfirmed\x1aA\n" +
 	"\x13RequiredLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a\x1c\n" +
