@@ -230,6 +230,7 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
 
     node.readiness.set_serving();
     servers.spawn(checks.run_until(stopped(stopping.clone())));
+    dns::warn_if_empty(&config, &node);
     log_ready(&config, &identity, &node);
     supervisor.ready();
 

@@ -49,20 +49,24 @@ pub fn serve(
 /// Lets the server answer from the node's state.
 pub fn open(server: Option<Arc<DnsServer>>, config: &Config, node: &Node, registry: &Registry) {
     if let Some(server) = server {
-        log_start(config, node);
+        log_start(config);
         server.open(Dns::new(&config.dns, node, registry));
     }
 }
 
-fn log_start(config: &Config, node: &Node) {
+fn log_start(config: &Config) {
     let addresses: Vec<String> = config.dns.listen.iter().map(ToString::to_string).collect();
     tracing::info!(
         addresses = addresses.join(","),
         domain = config.dns.domain.join("."),
         "serving DNS queries"
     );
+}
 
-    if config.dns.names == Names::AllUnlessAuthEnabled && node.view.auth_enabled() {
+/// Warns if authentication hides all names. The node must be ready, because its start can enable that.
+pub fn warn_if_empty(config: &Config, node: &Node) {
+    let serves_dns = !config.dns.listen.is_empty();
+    if serves_dns && config.dns.names == Names::AllUnlessAuthEnabled && node.view.auth_enabled() {
         tracing::warn!("DNS exposes no names, because authentication is enabled; list them in --dns-names");
     }
 }

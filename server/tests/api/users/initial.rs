@@ -43,7 +43,7 @@ fn root_password_secures_every_member_of_a_new_cluster_before_it_serves() {
 
 #[test]
 fn root_password_applies_only_to_data_that_has_never_had_root() {
-    let mut server = start_server(&[]);
+    let mut server = start_server(&[&format!("--listen-dns=127.0.0.1:{}", free_port())]);
     assert!(is_open(&server));
     let restart = |server: &mut Server, password| {
         server.stop();
@@ -53,6 +53,7 @@ fn root_password_applies_only_to_data_that_has_never_had_root() {
 
     restart(&mut server, "root");
     assert!(!is_open(&server));
+    eventually("a warning", TIMEOUT, || server.log().contains("DNS exposes no names").then_some(()));
 
     restart(&mut server, "other");
     let anonymous = Caller::anonymous(&server);
