@@ -34,9 +34,17 @@ type view struct {
 
 	lock sync.Mutex
 	// sorted has the known instances in the order of their IDs. A change replaces the slice.
-	sorted  []*Instance
+	sorted []*Instance
+	// shares belongs to sorted. It is nil until a pick needs it.
+	shares  *shares
 	heard   moment
 	changed func()
+}
+
+// shares has the instances that receive traffic, and the running total of their weights.
+type shares struct {
+	receivers []*Instance
+	sums      []uint64
 }
 
 // Resolve finds the instances of a service. It returns once they are known. All resolvers of a service
@@ -110,14 +118,31 @@ func (r *Resolver) Age() time.Duration {
 // Pick returns a random instance by weight, and false if there is none. Instances with weight 0 are
 // picked only if all have it.
 func (r *Resolver) Pick() (picked Instance, ok bool) {
-	var sum uint64
-	for instance, weight := range trafficShares(r.instances()) {
-		sum += weight
-		if rand.Uint64N(sum) < weight {
-			picked = *instance
+	current := r.currentShares()
+	if len(current.sums) == 0 {
+		return Instance{}, false
+	}
+
+	point := rand.Uint64N(current.sums[len(current.sums)-1])
+	index, _ := slices.BinarySearch(current.sums, point+1)
+	return *current.receivers[index], true
+}
+
+// currentShares returns the shares of the current list, which must not be changed.
+func (v *view) currentShares() *shares {
+	v.lock.Lock()
+	defer v.lock.Unlock()
+
+	if v.shares == nil {
+		v.shares = &shares{}
+		var sum uint64
+		for instance, weight := range trafficShares(v.sorted) {
+			sum += weight
+			v.shares.receivers = append(v.shares.receivers, instance)
+			v.shares.sums = append(v.shares.sums, sum)
 		}
 	}
-	return picked, sum > 0
+	return v.shares
 }
 
 // trafficShares yields the instances that receive traffic, each with its positive weight.
@@ -201,7 +226,7 @@ func (v *view) follow(ctx context.Context, c *Client, service string) {
 func (v *view) update(sorted []*Instance) {
 	v.lock.Lock()
 	defer v.lock.Unlock()
-	v.sorted, v.heard = sorted, now()
+	v.sorted, v.shares, v.heard = sorted, nil, now()
 }
 
 // applyDelta returns a changed copy of a sorted list.

@@ -54,6 +54,24 @@ func TestDeltasKeepInstancesSortedAndEndpointsCurrent(t *testing.T) {
 	}
 }
 
+func TestPicksShareTheirSumsUntilTheInstancesChange(t *testing.T) {
+	found := &Resolver{view: &view{}}
+	if _, ok := found.Pick(); ok {
+		t.Error("picked an instance of an empty service")
+	}
+
+	for port := range uint32(3) {
+		found.update(upsert(nil, []*wire.Instance{wireInstance("a", 9, 0), wireInstance("b", port, 1)}))
+		first := found.currentShares()
+		if picked, ok := found.Pick(); !ok || picked.Port != int(port) {
+			t.Errorf("picked %v, want port %d", picked, port)
+		}
+		if found.currentShares() != first {
+			t.Error("a pick visited all instances again")
+		}
+	}
+}
+
 // BenchmarkResolverChange measures the library's work for one change among 1,000 instances.
 func BenchmarkResolverChange(b *testing.B) {
 	var sorted []*Instance

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import gc
 import json
 import os
 import shutil
@@ -11,8 +12,10 @@ import textwrap
 import threading
 import time
 import urllib.request
+from collections.abc import Iterator
 from concurrent.futures import Future
 from pathlib import Path
+from types import FrameType
 from typing import Any
 
 import pytest
@@ -42,6 +45,27 @@ def eventually(condition):
         assert time.monotonic() < give_up, "the condition never held"
         time.sleep(0.02)
     return result
+
+
+@contextlib.contextmanager
+def count_steps() -> Iterator[list[str]]:
+    """Provide a list that collects the calls, lines and returns that this thread runs in the library."""
+    steps = []
+
+    def trace(frame: FrameType, event: str, _argument: object) -> Any:
+        if frame.f_globals["__name__"].startswith("tenure"):
+            steps.append(event)
+        return trace
+
+    previous = sys.gettrace()
+    # The collector would run the finalizers of other tests.
+    gc.disable()
+    sys.settrace(trace)
+    try:
+        yield steps
+    finally:
+        sys.settrace(previous)
+        gc.enable()
 
 
 def background(function, *args):

@@ -5,7 +5,7 @@ from collections import Counter
 from typing import Any
 
 import pytest
-from support import post, shared
+from support import count_steps, eventually, post, shared
 
 from tenure import Client
 
@@ -36,6 +36,31 @@ def test_picks_follow_traffic_table(db: Client, name: str, case: str) -> None:
     total = sum(row["share"] for row in SERVICES[case])
     expected = {row["id"]: PICKS * row["share"] / total for row in SERVICES[case] if row["share"]}
     assert dict(counts) == pytest.approx(expected, abs=PICKS / 20)
+
+
+def test_picks_follow_a_change_of_weights(db: Client, name: str) -> None:
+    for instance, weight in (("a", 5), ("b", 0)):
+        register(name, {"id": instance, "weight": weight, "health": ["HEALTH_PASSING"], "changes": []})
+    resolver = db.resolve(name)
+    assert resolver.pick() == resolver.all[0]
+
+    post("/v1/registry/set-instance", service=name, id="b", weight=5)
+    post("/v1/registry/set-instance", service=name, id="a", weight=0)
+    eventually(lambda: [instance.weight for instance in resolver.all] == [0, 5])
+    assert all(resolver.pick() == resolver.all[1] for _ in range(100))
+
+
+def test_the_steps_of_a_pick_do_not_grow_with_the_service(db: Client, name: str) -> None:
+    def steps_with(count: int) -> int:
+        for number in range(count):
+            register(name, {"id": str(number), "weight": 1, "health": ["HEALTH_PASSING"], "changes": []})
+        resolver = db.resolve(name)
+        eventually(lambda: len(resolver.all) == count and resolver.pick())
+        with count_steps() as steps:
+            resolver.pick()
+        return len(steps)
+
+    assert steps_with(1) == steps_with(20)
 
 
 def test_registration_names_this_machine_unless_its_host_is_elsewhere(db: Client, name: str) -> None:

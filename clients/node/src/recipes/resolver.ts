@@ -40,6 +40,8 @@ export class Resolver implements AsyncDisposable {
   #instances = new Map<string, Instance>();
   #snapshot: Instance[] = [];
   #receivers: readonly Instance[] | undefined;
+  /** The running total of the receivers' weights. */
+  #sums: number[] = [];
   #heard = now();
   /** The calls of `resolve` that are pending, or whose result has not been closed. */
   #users = 0;
@@ -98,6 +100,9 @@ export class Resolver implements AsyncDisposable {
       const routable = [...this.#instances.values()].sort((a, b) => (a.id < b.id ? -1 : 1));
       const weighted = routable.filter((instance) => instance.weight > 0);
       this.#receivers = Object.freeze(weighted.length > 0 ? weighted : routable);
+
+      let sum = 0;
+      this.#sums = this.#receivers.map(({ weight }) => (sum += weight || 1));
     }
     return this.#receivers;
   }
@@ -109,8 +114,17 @@ export class Resolver implements AsyncDisposable {
 
   /** Returns a random instance by weight, if there is one. */
   pick(): Instance | undefined {
-    let rest = Math.random() * this.all.reduce((sum, { weight }) => sum + (weight || 1), 0);
-    return this.all.find(({ weight }) => (rest -= weight || 1) < 0);
+    const receivers = this.all;
+    const point = Math.random() * (this.#sums.at(-1) ?? 0);
+
+    let first = 0;
+    let last = receivers.length - 1;
+    while (first < last) {
+      const middle = (first + last) >>> 1;
+      if (this.#sums[middle]! > point) last = middle;
+      else first = middle + 1;
+    }
+    return receivers[first];
   }
 
   #apply({ reset, snapshot_part, snapshot_end, delta }: Event): void {

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
 import random
 from collections.abc import Mapping
@@ -70,7 +71,7 @@ class Resolver:
     @property
     def all(self) -> list[Instance]:
         """All instances, ordered by ID."""
-        return [instance for _, instance in sorted(self._instances().items())]
+        return [instance for _, instance in sorted(self._instances().by_id.items())]
 
     @property
     def age(self) -> float:
@@ -82,10 +83,8 @@ class Resolver:
 
         Instances with weight 0 are picked only if all have it.
         """
-        routable = list(self._instances().values())
-        receivers = [instance for instance in routable if instance.weight > 0] or routable
-        weights = [max(instance.weight, 1) for instance in receivers]
-        return random.choices(receivers, weights)[0] if receivers else None
+        receivers, sums = self._instances().shares
+        return random.choices(receivers, cum_weights=sums)[0] if receivers else None
 
     def close(self) -> None:
         """Stop following the registry."""
@@ -102,11 +101,29 @@ class Resolver:
             self._start()
             await wait_any(self._view.settled, timeout=ATTEMPT_TIMEOUT)
 
-    def _instances(self) -> dict[str, Instance]:
+    def _instances(self) -> _Instances:
         # Continues in a later `asyncio.run`.
         if self._scope.cluster.loop.is_closed() and not self._has_ended and running_loop():
             self._start()
         return self._view.instances
+
+
+class _Instances:
+    """One state of a service. It is replaced instead of changed, as other threads read it."""
+
+    def __init__(self, by_id: dict[str, Instance]) -> None:
+        self.by_id = by_id
+        self._shares: tuple[list[Instance], list[int]] | None = None
+
+    @property
+    def shares(self) -> tuple[list[Instance], list[int]]:
+        """The instances that receive traffic, and the running total of their weights."""
+        # Before Python 3.12, `cached_property` takes a lock, which a fork can leave locked.
+        if self._shares is None:
+            routable = list(self.by_id.values())
+            receivers = [instance for instance in routable if instance.weight > 0] or routable
+            self._shares = receivers, list(itertools.accumulate(max(one.weight, 1) for one in receivers))
+        return self._shares
 
 
 class _View:
@@ -114,8 +131,7 @@ class _View:
 
     def __init__(self, service: str) -> None:
         self.service = service
-        #: Replaced instead of changed, as other threads read it.
-        self.instances: dict[str, Instance] = {}
+        self.instances = _Instances({})
         self.heard = _clock.now()
         #: The first snapshot, or `failure`, has arrived.
         self.settled = Latch()
@@ -147,15 +163,15 @@ class _View:
                 elif "snapshot_part" in message:
                     snapshot.update(_instances(message["snapshot_part"].get("instances", [])))
                 elif "snapshot_end" in message:
-                    self.instances = snapshot
+                    self.instances = _Instances(snapshot)
                     snapshot = {}
                     self.failure = None
                     self.settled.set("known")
                 elif "delta" in message:
-                    instances = {**self.instances, **_instances(message["delta"].get("upserts", []))}
+                    instances = {**self.instances.by_id, **_instances(message["delta"].get("upserts", []))}
                     for removal in message["delta"].get("removals", []):
                         instances.pop(removal["id"], None)
-                    self.instances = instances
+                    self.instances = _Instances(instances)
 
 
 def _instances(told: list[Message]) -> dict[str, Instance]:

@@ -19,24 +19,19 @@ public final class Resolver implements AutoCloseable {
 
   /** Returns the instances that receive traffic. Weight 0 counts only if all have it. */
   public List<Instance> all() {
-    if (isClosed.get() || watch.isStopped()) {
-      throw new IllegalStateException("the resolver or its client was closed");
-    }
-    return watch.instances;
+    return receivers().instances;
   }
 
   /** Picks a random instance in proportion to its weight. */
   public Optional<Instance> pick() {
-    Instance picked = null;
-    long total = 0;
-    for (Instance instance : all()) {
-      int weight = Math.max(instance.weight(), 1);
-      total += weight;
-      if (ThreadLocalRandom.current().nextLong(total) < weight) {
-        picked = instance;
-      }
+    return receivers().pick(ThreadLocalRandom.current());
+  }
+
+  private Receivers receivers() {
+    if (isClosed.get() || watch.isStopped()) {
+      throw new IllegalStateException("the resolver or its client was closed");
     }
-    return Optional.ofNullable(picked);
+    return watch.receivers;
   }
 
   /** Returns the time since the cluster confirmed the state, which it does every 10 s. */

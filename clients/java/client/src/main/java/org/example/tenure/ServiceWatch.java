@@ -14,7 +14,7 @@ final class ServiceWatch {
   /** The number of open resolvers; guarded by the registry's monitor. */
   long subscribers;
 
-  volatile List<Instance> instances = List.of();
+  volatile Receivers receivers = new Receivers(List.of());
   volatile double confirmedAt;
 
   private final Cluster cluster;
@@ -103,9 +103,7 @@ final class ServiceWatch {
   private void publish(List<Json> upserts) {
     upserts.stream().map(this::decode).forEach(instance -> routable.put(instance.id(), instance));
 
-    List<Instance> weighted =
-        routable.values().stream().filter(instance -> instance.weight() > 0).toList();
-    instances = weighted.isEmpty() ? List.copyOf(routable.values()) : weighted;
+    receivers = new Receivers(routable.values());
     confirmedAt = Clock.now();
     firstState.complete(true);
   }
