@@ -16,7 +16,7 @@ from ._holder.acquisition import Acquisition
 from ._latch import schedule
 from ._loop import call, can_run, end_daemon_at_exit, run
 from ._recipes.election import Retry
-from ._recipes.held import Block, Holding, enclosing, find_block, innermost, refusal_for
+from ._recipes.held import Block, Holding, enclosing, find_block, innermost
 from ._recipes.once import OnceResult, Run, check_function, check_result, trigger_of
 from ._statement import Entry, WatchedExit, end_soon, entry_for, unwatch
 from .errors import Busy, Lost
@@ -234,7 +234,7 @@ class Lock(_Holding[Locked]):
         """
         check_function(function, may_be_async=False)
         job = self._lock._job(trigger_of(per, slot, retry, time_zone, overdue_after))
-        if run(job.is_skipped_early(refusal_for(self._lock._scopes, threading.current_thread()))):
+        if run(job.is_skipped_early(threading.current_thread(), enclosing())):
             return OnceResult(False, job.run)
 
         is_complete = False

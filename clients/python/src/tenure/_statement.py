@@ -11,6 +11,7 @@ import functools
 import opcode
 import sys
 import weakref
+from collections.abc import Iterable
 from types import FrameType, MethodType
 from typing import Any, Callable
 
@@ -32,7 +33,7 @@ class Entry:
         self._is_abandoned = False
 
     async def acquire(
-        self, source: Holding[Any], around: list[Acquisition], caller: object, for_block: bool
+        self, source: Holding[Any], around: Iterable[Acquisition], caller: object, for_block: bool
     ) -> Held:
         """Wait for the grant and record it, on the loop, whose thread runs no signal handlers."""
         held: Held = await source._acquire(around, caller, for_block)

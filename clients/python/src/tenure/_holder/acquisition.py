@@ -7,7 +7,7 @@ import asyncio
 import contextlib
 import math
 import random
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterable
 from typing import Any, Callable, TypeVar
 
 from .. import _clock
@@ -66,8 +66,8 @@ class Acquisition(abc.ABC):
         self.runner: object = None
         #: The running calls of `to_thread`, which postpone the end.
         self.threads: set[asyncio.Future[Any]] = set()
-        #: The grants of the blocks in which this one was acquired.
-        self.around: list[Acquisition] = []
+        #: The grants of the running blocks in which this one was acquired.
+        self.around: Iterable[Acquisition] = ()
         #: The application released the grant while it was valid.
         self.is_released = False
         self._is_revoked = False
@@ -119,7 +119,7 @@ class Acquisition(abc.ABC):
     @property
     def is_in_use(self) -> bool:
         """Whether closing must keep the grant. `close` keeps those of running code, a shutdown all."""
-        is_enclosed = any(outer.is_running for outer in self.around)
+        is_enclosed = any(self.around)
         is_kept = self.acquirer is not None and self._is_shutting_down and bool(self.session.remaining)
         return self.is_running or ((is_enclosed or is_kept) and not self.stopped.reason)
 

@@ -178,7 +178,7 @@ class HolderSession(Session):
 
         if in_use := self.in_use:
             log.warning("session %x stays open: code still runs under its grants", self.id)
-            block = next((outer for outer in (in_use[0], *in_use[0].around) if outer.is_running), in_use[0])
+            block = in_use[0] if in_use[0].is_running else next(iter(in_use[0].around), in_use[0])
             block.ended.on_set(lambda _: schedule(self.cluster.loop, self._resume_closing))
             return await self._end_idle()
 

@@ -6,9 +6,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 import os
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from .. import _clock
@@ -34,6 +35,8 @@ class Shutdown:
         self.grace_over = Latch()
         #: The time at which the grace period ends, or has ended.
         self.stop_at = math.inf
+        #: The pending requests for locks: their refusals, each with its caller and the grants around that.
+        self._requests: dict[Latch, tuple[object, Iterable[Acquisition]]] = {}
 
     def begin(self, grace: _clock.Duration) -> None:
         """Refuse new work, from any thread. `complete` or `end_grace` must follow."""
@@ -43,6 +46,7 @@ class Shutdown:
 
         self.stop_at = min(self.stop_at, _clock.now() + seconds)
         self.begun.set(SHUT_DOWN)
+        self._refuse_unless_working(self._requests.copy())
 
     def check(self) -> None:
         """Raise `Closed` once the shutdown has begun."""
@@ -53,13 +57,24 @@ class Shutdown:
         """Return the grants under which code may run. Safe to call from any thread."""
         return [one for one in self._acquisitions() if one.is_in_use]
 
-    def refusal_for(self, caller: object, around: Container[Acquisition]) -> Latch:
-        """Return the latch that ends a request for a lock by a thread or task inside the blocks `around`."""
-        for one in self._acquisitions():
-            is_own = one.acquirer is caller or one in around
-            if is_own and one.gets_grace and not one.stop_request.reason:
-                return self.grace_over
-        return self.begun
+    @contextlib.contextmanager
+    def refusal_for(self, caller: object, around: Iterable[Acquisition]) -> Iterator[Latch]:
+        """Provide the latch that ends a request for a lock by a thread or task inside the blocks `around`."""
+        refusal = Latch()
+        try:
+            self._requests[refusal] = (caller, around)
+            if self.begun.reason:
+                self._refuse_unless_working({refusal: (caller, around)})
+            yield refusal
+        finally:
+            self._requests.pop(refusal, None)
+
+    def _refuse_unless_working(self, requests: Mapping[Latch, tuple[object, Iterable[Acquisition]]]) -> None:
+        work = {one for one in self._acquisitions() if one.gets_grace and not one.stop_request.reason}
+        workers = {one.acquirer for one in work}
+        for refusal, (caller, around) in requests.items():
+            if self.grace_over.reason or (caller not in workers and work.isdisjoint(around)):
+                refusal.set(SHUT_DOWN)
 
     async def complete(self, scope: Scope, callers: Container[object]) -> None:
         """Run the grace period, wait for the work, and close `scope` if none is left.
@@ -91,6 +106,8 @@ class Shutdown:
         """Ask all work to stop, and start closing. Safe to call from any thread."""
         self.stop_at = min(self.stop_at, _clock.now())
         self.grace_over.set(SHUT_DOWN)
+        for refusal in self._requests.copy():
+            refusal.set(SHUT_DOWN)
 
         for grant in self.work():
             grant.ask_to_stop()

@@ -7,12 +7,12 @@ import asyncio
 import contextlib
 import contextvars
 import sys
+from collections.abc import Iterable, Iterator
 from typing import Any, Callable, Generic, TypeVar
 
 from .._holder.acquisition import Acquisition
-from .._holder.scope import Scopes
 from .._holder.session import CLOSED, Session
-from .._latch import Latch, schedule
+from .._latch import schedule
 from ..errors import Lost
 from .kv import Kv
 
@@ -100,11 +100,39 @@ class Held:
         return thread.result()
 
 
-#: The blocks around the running code, outermost first. Tasks and timers keep copies of a context, so it
-#: contains only keys of `_active`, which keep nothing alive.
-_enclosing: contextvars.ContextVar[tuple[object, ...]] = contextvars.ContextVar("tenure", default=())
-_active: dict[object, Block] = {}
+class _Link:
+    """A place in the chain of blocks around running code, innermost first.
+
+    Tasks and timers keep copies of a context, so a link is only a key of `_active`, and keeps no block alive.
+    """
+
+    def __init__(self, outer: _Link | None) -> None:
+        self.outer = outer
+        #: The number of links that may be added before the chain is cleared of blocks that have ended.
+        self.room: int = 0
+        if outer is not None:
+            outer.room = outer.room or sum(1 for _ in _walk(outer))
+            self.room = max(outer.room - 1, 0)
+
+
+_innermost: contextvars.ContextVar[_Link | None] = contextvars.ContextVar("tenure", default=None)
+_active: dict[_Link, Block] = {}
 _Handle = TypeVar("_Handle")
+
+
+def _first_active(link: _Link | None) -> _Link | None:
+    while link is not None and link not in _active:
+        link = link.outer
+    return link
+
+
+def _walk(link: _Link | None) -> Iterator[Block]:
+    """Yield the running blocks from `link` outwards, and take the others out of the chain."""
+    while link is not None:
+        if (block := _active.get(link)) is not None:
+            yield block
+        link.outer = _first_active(link.outer)
+        link = link.outer
 
 
 class Block:
@@ -113,17 +141,17 @@ class Block:
     def __init__(self, acquisition: Acquisition, handle: object) -> None:
         self.acquisition = acquisition
         self.handle = handle
-        self.key = object()
+        self.link = _Link(_first_active(_innermost.get()))
 
     def enter(self, entered: list[Block]) -> None:
         """Add the block to those around the caller, and to those that have `entered` its object."""
         entered.append(self)
-        _active[self.key] = self
-        _enclosing.set((*(block.key for block in _blocks()), self.key))
+        _active[self.link] = self
+        _innermost.set(self.link)
 
     def forget(self, entered: list[Block]) -> None:
         """Undo as much of `enter` as has been done."""
-        _active.pop(self.key, None)
+        _active.pop(self.link, None)
         if self in entered:
             entered.remove(self)
 
@@ -152,7 +180,7 @@ class _TaskBlock(Block):
 
     def _cancel(self) -> None:
         released_itself = self.acquisition.is_released and not self.acquisition.is_running
-        if self.key in _active and not released_itself:
+        if self.link in _active and not released_itself:
             self.acquisition.notice.was_seen = True
             self._was_cancelled = self._task.cancel()
 
@@ -168,24 +196,31 @@ class _TaskBlock(Block):
             self.acquisition.check_stop_request()
 
 
-def _blocks() -> list[Block]:
-    return [block for key in _enclosing.get() if (block := _active.get(key)) is not None]
+class _Around:
+    """The grants of the blocks around some code, innermost first. Only iterating visits them."""
+
+    def __init__(self, runner: object) -> None:
+        self._link = _innermost.get()
+        self._runner = runner
+
+    def __iter__(self) -> Iterator[Acquisition]:
+        for block in _walk(self._link):
+            one = block.acquisition
+            if self._runner in (None, one.runner) and one.is_running and not one.session.is_inherited:
+                yield one
 
 
-def enclosing(runner: object) -> list[Acquisition]:
-    """Return the grants that the calling thread or task, `runner`, cannot release while it waits."""
-    around = [block.acquisition for block in _blocks()]
-    return [one for one in around if one.runner is runner and one.is_running and not one.session.is_inherited]
+def enclosing(runner: object = None) -> Iterable[Acquisition]:
+    """Return the grants of the blocks around the caller.
 
-
-def refusal_for(scopes: Scopes, caller: object) -> Latch:
-    """Return the latch by which a shutdown ends a request of the calling thread or task for a lock."""
-    return scopes.shutdown.refusal_for(caller, [block.acquisition for block in _blocks()])
+    With the calling thread or task as `runner`, return only those that it cannot release while it waits.
+    """
+    return _Around(runner)
 
 
 def innermost(kind: type[_Handle]) -> _Handle:
     """Return the handle of the innermost block of this kind."""
-    for block in reversed(_blocks()):
+    for block in _walk(_innermost.get()):
         if isinstance(block.handle, kind):
             return block.handle
     raise LookupError("no lock or term is held here; use tenure.aio.current() in coroutines")
@@ -203,7 +238,10 @@ def find_block(entered: list[Block], runner: object, began: Block | None = None)
         # The statement's body has called `__exit__` itself, and may have entered again.
         return next((block for block in own if block.acquisition.token > began.acquisition.token), None)
 
-    around = [block for block in _blocks() if block in entered]
+    if len(own) == 1:
+        return own[0]
+
+    around = [block for block in _walk(_innermost.get()) if block in entered][::-1]
     # Frameworks may enter a block in one thread or task and leave it in another.
     found = [block for block in around if block in own] or own or around
     if not found and len(entered) != 1:
@@ -222,10 +260,12 @@ class Holding(abc.ABC, Generic[_Grant]):
         self._entered: list[Block] = []
 
     @abc.abstractmethod
-    async def _request_grant(self, around: list[Acquisition], caller: object) -> _Grant:
-        """Wait for a grant for the thread or task `caller`, which is inside the blocks of `around`."""
+    async def _request_grant(self, around: Any, caller: object) -> _Grant:
+        """Wait for a grant for the thread or task `caller`, inside the blocks of the grants `around`."""
 
-    async def _acquire(self, around: list[Acquisition], caller: object, for_block: bool = False) -> _Grant:
+    async def _acquire(
+        self, around: Iterable[Acquisition], caller: object, for_block: bool = False
+    ) -> _Grant:
         """Wait for a grant, and record which code runs under it."""
         held = await self._request_grant(around, caller)
         held._acquisition.around = around

@@ -8,7 +8,7 @@ import copy
 import inspect
 import math
 import secrets
-from collections.abc import Awaitable, Mapping, Sequence
+from collections.abc import Awaitable, Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Callable, TypeVar, Union, cast
 
@@ -22,7 +22,7 @@ from .._holder.holder import HolderSession, with_identity
 from .._holder.scope import Scopes
 from .._latch import wait_any
 from ..errors import Busy, Deadlock, Error, Lost, OutcomeUnknown, Unavailable
-from .held import Held, Holding, enclosing, refusal_for
+from .held import Held, Holding, enclosing
 from .lock_info import LockInfo, busy, inspect_request, lock_info
 from .once import Job, OnceResult, Run, check_function, check_result, last_run, trigger_of
 
@@ -135,7 +135,7 @@ class Lock(Holding[Locked]):
         """
         check_function(function, may_be_async=True)
         job = self._job(trigger_of(per, slot, retry, time_zone, overdue_after))
-        if await job.is_skipped_early(refusal_for(self._scopes, asyncio.current_task())):
+        if await job.is_skipped_early(asyncio.current_task(), enclosing()):
             return OnceResult(False, job.run)
 
         is_complete = False
@@ -203,26 +203,21 @@ class Lock(Holding[Locked]):
         limited._waiting_job = job
         return limited
 
-    async def _request_grant(self, around: list[Acquisition], caller: object) -> Locked:
+    async def _request_grant(self, around: Iterable[Acquisition], caller: object) -> Locked:
         def create(session: HolderSession) -> _LockAcquisition:
             return _LockAcquisition(self, session, around)
 
-        refusal = refusal_for(self._scopes, caller)
-        return Locked(await acquire(self._scopes.open(), create, self._ttl, self._wait, refusal))
+        with self._scopes.shutdown.refusal_for(caller, enclosing()) as refusal:
+            return Locked(await acquire(self._scopes.open(), create, self._ttl, self._wait, refusal))
 
 
 class _LockAcquisition(Acquisition):
-    def __init__(self, lock: Lock, session: HolderSession, around: list[Acquisition]) -> None:
+    def __init__(self, lock: Lock, session: HolderSession, around: Iterable[Acquisition]) -> None:
         super().__init__(lock._scopes, session, f"lock {', '.join(lock.names)}")
         self._lock: Lock = lock
         self._owner: str = secrets.token_hex(8)
         self._identity = {"session_id": session.id, "owner_id": self._owner}
-        #: Owner IDs of the enclosing blocks that hold one of these names.
-        self._outer_owners = {
-            outer._owner
-            for outer in around
-            if isinstance(outer, _LockAcquisition) and set(outer._lock.names) & set(lock.names)
-        }
+        self._outer = around
 
     async def request(self, give_up: float) -> list[Message]:
         job = self._lock._waiting_job
@@ -246,7 +241,8 @@ class _LockAcquisition(Acquisition):
             await self._wait_for_predecessors()
 
         has_room = self.session.waiting_calls < _WAITING_CALLS_MAX
-        wait = _FIRST_WAIT if has_room and not self._outer_owners else 0.0
+        # Inside another block, the request may be a deadlock, which must be reported at once.
+        wait = _FIRST_WAIT if has_room and not any(self._outer) else 0.0
         while True:
             response = await self._attempt(request, give_up, max(min(wait, give_up - _clock.now()), 0))
             if response.get("outcome") == "GRANTED":
@@ -259,8 +255,7 @@ class _LockAcquisition(Acquisition):
                 within = f" within {self._lock._wait} s" if self._lock._wait else ""
                 raise busy(f"{', '.join(self._lock.names)}: not free{within}", response.get("obstacle", {}))
 
-            if self._outer_owners:
-                await self._refuse_deadlock()
+            await self._refuse_deadlock()
             if (grant := await self._wait_for_report(give_up)) and len(self._lock.names) == 1:
                 return [{**grant, "name": self._lock.names[0]}]
             wait = 0.0
@@ -281,10 +276,19 @@ class _LockAcquisition(Acquisition):
             self.session.waiting_calls -= bool(wait)
 
     async def _refuse_deadlock(self) -> None:
+        names = set(self._lock.names)
+        outer_owners = {
+            outer._owner
+            for outer in self._outer
+            if isinstance(outer, _LockAcquisition) and not names.isdisjoint(outer._lock.names)
+        }
+        if not outer_owners:
+            return
+
         for name in self._lock.names:
             with contextlib.suppress(Unavailable, OutcomeUnknown):
                 info = lock_info(name, await self.cluster.call(*inspect_request(name)))
-                if info.waits_for(self._owner, self._outer_owners):
+                if info.waits_for(self._owner, outer_owners):
                     raise Deadlock(
                         f"acquiring lock {name} would deadlock: this thread or task already holds it,"
                         " and locks are not reentrant",

@@ -10,7 +10,7 @@ import os
 import signal
 import socket
 import traceback
-from collections.abc import Coroutine, Iterator
+from collections.abc import Coroutine, Iterable, Iterator
 from dataclasses import dataclass, replace
 from datetime import date, datetime
 from typing import Any, Callable, Generic, TypeVar
@@ -119,12 +119,12 @@ class Job:
         """Return the seconds that are left to wait for the lock."""
         return None if self._give_up is None else max(round(self._give_up - _clock.now(), 1), _WAIT_MIN)
 
-    async def is_skipped_early(self, refusal: Latch) -> bool:
+    async def is_skipped_early(self, caller: object, around: Iterable[Acquisition]) -> bool:
         """Return whether the slot is known to be done, so that the caller need not request the lock.
 
-        Raise `Closed` once a shutdown sets `refusal`.
+        Raise `Closed` once a shutdown refuses the thread or task `caller`, inside the blocks `around`.
         """
-        with _explaining_denial(self._name):
+        with _explaining_denial(self._name), self._scopes.shutdown.refusal_for(caller, around) as refusal:
             check = await self._within(self.wait_limit(), self._check_early(), refusal)
         if check.get("outcome") == "DONE":
             self._skip(check)

@@ -1,0 +1,63 @@
+"""The work of an acquisition must not grow with what the client holds besides."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+
+import pytest
+from support import count_steps
+
+import tenure
+from tenure import Client, Deadlock, aio
+from tenure._recipes.held import _Link
+from tenure.testing import FakeServer
+
+
+def test_an_acquisition_does_not_visit_the_other_grants(endpoints: str, name: str) -> None:
+    async def use(db: aio.Client) -> None:
+        async with db.lock(name):
+            pass
+
+    async def measure(db: aio.Client, count: int) -> int:
+        async with contextlib.AsyncExitStack() as blocks:
+            for number in range(count):
+                await blocks.enter_async_context(db.lock(f"{name}/{number}"))
+
+            # The least count omits background work, and the pruning of the chain of blocks.
+            counts = []
+            for _ in range(10):
+                with count_steps() as steps:
+                    await use(db)
+                counts.append(len(steps))
+            return min(counts)
+
+    async def main() -> None:
+        async with aio.Client(endpoints, ttl=300) as db:
+            assert await measure(db, 200) < await measure(db, 2) + 200
+
+    asyncio.run(main())
+
+
+def test_blocks_that_end_out_of_order_leave_no_trail() -> None:
+    def count_links() -> int:
+        gc.collect()
+        return sum(type(one) is _Link for one in gc.get_objects())
+
+    with FakeServer() as server, Client(server.endpoint, ttl=300) as db, db.lock("outer") as outer:
+        before = count_links()
+        window = []
+        for number in range(100):
+            window.append(contextlib.ExitStack())
+            held = window[-1].enter_context(db.lock(f"item/{number}"))
+            if len(window) > 3:
+                window.pop(0).close()
+            assert tenure.current() is held
+
+        assert count_links() - before < 20
+        with pytest.raises(Deadlock):
+            db.lock("outer").acquire()
+        for block in window:
+            block.close()
+        assert tenure.current() is outer
