@@ -4,8 +4,9 @@ import { inBackground } from "../background.js";
 import { backoff, now } from "../clock.js";
 import { ATTEMPT_MS } from "../connection/cluster.js";
 import { type Message, revisionOf } from "../connection/response.js";
-import { BusyError, isOutage, isRefusal, LostError } from "../errors.js";
+import { BusyError, isOutage, isRefusal, LostError, lostWithoutStack } from "../errors.js";
 import { Latch, onAny, type Stops, throwIfStopped, waitAny } from "../latch.js";
+import { merge } from "../merge.js";
 import { describe } from "../text.js";
 import type { Grace } from "./grace.js";
 import type { LiveRank, Reading } from "./rank.js";
@@ -243,7 +244,7 @@ export class Acquisition {
     const { session, claim, token } = this;
     this.stopped.set();
     const isHeld = token > 0n && this.remainingMs() > 0;
-    if (!this.loss.isSet) this.loss.set(new LostError(`${this.subject} was released`));
+    if (!this.loss.isSet) this.loss.set(lostWithoutStack(`${this.subject} was released`));
     if (this.#attempts === 0) return this.ended.set();
 
     // The application had the grant when the session missed its deadline, so its requests to other
@@ -253,7 +254,7 @@ export class Acquisition {
 
     // Unlike EndAcquisitions, releases run concurrently.
     if (isHeld && claim.kind === "lock") {
-      const request = { ...this.#identity, name: claim.name, token: String(token) };
+      const request = merge(this.#identity, { name: claim.name, token: String(token) });
       const response = await session.release<Response>("/v1/locks/release", request).catch(() => undefined);
       if (response?.outcome === "RELEASED") return this.ended.set();
     }
@@ -301,7 +302,7 @@ export class Acquisition {
     const waiting = isLock
       ? { wait_ms: queues ? 1 : 0, keep_place: queues, notify: queues, has_deadline: giveUp < Infinity }
       : {};
-    const request = { ...this.claim.fields, ...this.#identity, ...waiting, ...reading };
+    const request = Object.assign({}, this.claim.fields, this.#identity, waiting, reading);
 
     for (;;) {
       try {
