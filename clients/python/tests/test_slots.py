@@ -1,7 +1,6 @@
 """The limit of concurrent calls."""
 
 import asyncio
-import contextlib
 
 from support import PATIENCE, eventually, is_free
 
@@ -11,17 +10,15 @@ from tenure._connection.slots import Slots
 
 def test_a_slot_passes_on_in_order_whenever_a_caller_leaves():
     slots = Slots(1)
-    callers = [contextlib.ExitStack() for _ in range(4)]
-    turns = [caller.enter_context(slots.queue()) for caller in callers]
+    turns = [slots.queue() for _ in range(4)]
 
     # The second leaves while it waits, the third just after its admission.
     for leaving, admitted in ((1, [0]), (0, [0, 2]), (2, [0, 2, 3])):
-        callers[leaving].close()
+        slots.leave(turns[leaving])
         assert [number for number, turn in enumerate(turns) if turn.reason] == admitted
 
-    callers[3].close()
-    with slots.queue() as first, slots.queue() as second:
-        assert first.reason and not second.reason
+    slots.leave(turns[3])
+    assert slots.queue().reason and not slots.queue().reason
 
 
 def test_a_release_does_not_queue_behind_other_calls(proxy, other, name):

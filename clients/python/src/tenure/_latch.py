@@ -20,18 +20,18 @@ class Latch:
     """
 
     def __init__(self) -> None:
+        #: Empty while the latch is not set.
+        self.reason = ""
         self._reasons: list[str] = []
         self._callbacks: dict[object, Callable[[str], object]] = {}
-
-    @property
-    def reason(self) -> str:
-        """The reason, or an empty string while the latch is not set."""
-        return self._reasons[0] if self._reasons else ""
 
     def set(self, reason: str) -> None:
         """Set the latch and call its callbacks. Only the first reason counts."""
         if not self._reasons:
             self._reasons.append(reason or "no reason was given")
+        # Threads that race store the same value.
+        self.reason = self._reasons[0]
+
         for key in self._callbacks.copy():
             self._fire(key)
 
@@ -39,7 +39,7 @@ class Latch:
         """Call `callback` with the reason once it is set. Return a function that unsubscribes."""
         key = object()
         self._callbacks[key] = callback
-        if self._reasons:
+        if self.reason:
             self._fire(key)
         return lambda: self._callbacks.pop(key, None)
 
@@ -62,9 +62,13 @@ class Notice(Latch):
     @property
     def reason(self) -> str:
         """The reason, or an empty string while the latch is not set."""
-        if reason := super().reason:
+        if reason := self._reason:
             self.was_seen = True
         return reason
+
+    @reason.setter
+    def reason(self, reason: str) -> None:
+        self._reason = reason
 
 
 class Interrupted(Exception):

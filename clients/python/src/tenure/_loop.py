@@ -68,25 +68,28 @@ def run(
         raise RuntimeError("cannot call the blocking client from its own thread or after exit")
 
     loop = _current(thread)
-    tasks: list[asyncio.Task[_Result]] = []
+    tasks: list[asyncio.Task[None]] = []
     outcome: asyncio.Future[_Result] = loop.create_future()
     deliver = _threads.courier()
     pending = threading.Lock()
     pending.acquire()
 
     def start() -> None:
-        tasks.append(loop.create_task(work))
-        tasks[0].add_done_callback(finish)
+        tasks.append(loop.create_task(complete()))
 
-    def finish(task: asyncio.Task[_Result]) -> None:
+    async def complete() -> None:
+        # A done callback would cost one more iteration of the loop.
+        try:
+            outcome.set_result(await work)
+        except asyncio.CancelledError:
+            outcome.cancel()
+        except GeneratorExit:
+            raise
+        except BaseException as error:
+            outcome.set_exception(error)
+
         # The caller must not free the task: asyncio's weakref callback would swallow a signal's exception.
         tasks.clear()
-        if task.cancelled():
-            outcome.cancel()
-        elif (error := task.exception()) is not None:
-            outcome.set_exception(error)
-        else:
-            outcome.set_result(task.result())
         deliver(pending.release)
 
     def discard(_outcome: object) -> None:

@@ -175,7 +175,8 @@ class Cluster:
 
         while True:
             try:
-                with slots.queue() as admitted:
+                admitted = slots.queue()
+                try:
                     if not admitted.reason:
                         with Patience(give_up - awake()) as timed_out:
                             await wait_any(admitted, timed_out)
@@ -191,6 +192,8 @@ class Cluster:
                         break
                     limit = wait + patience if repeat else left
                     return await self.once(path, message, left, limit, sent, repeat, wait > 0)
+                finally:
+                    slots.leave(admitted)
             except Fault as fault:
                 if fault.is_foreign:
                     foreign[member] = fault
@@ -351,8 +354,12 @@ class Cluster:
         give_up = awake() + call.timeout
         with self.silence.watch(member, call.waits):
             token = await self._authenticate(member, call.timeline, min(call.timeout, call.patience))
-            with self._attempt(member, call.timeline, token):
+            try:
                 return await self._exchange(member, call, token, give_up)
+            except Exception:
+                # Context managers are slow, so only a failure enters this one.
+                with self._attempt(member, call.timeline, token):
+                    raise
 
     async def _exchange(self, member: Pool, call: _Call, token: str, give_up: float) -> _Answer:
         """Return the member's response, or that to a copy if it comes first."""

@@ -128,12 +128,14 @@ async def resolve(host: str, may_block: bool = True) -> list[str]:
     return found
 
 
-class Connection(asyncio.Protocol):
+class Connection(asyncio.BufferedProtocol):
     """One connection, which carries one request at a time."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
+        # Without a buffer, asyncio allocates 256 KiB for each read, which takes three system calls.
+        self._buffer = memoryview(bytearray(1 << 16))
         self._received = bytearray()
         self._body = bytearray()
         self._woken = asyncio.Event()
@@ -172,8 +174,11 @@ class Connection(asyncio.Protocol):
             self._rejection = _rejection(error)
         self.close(f"the connection failed: {error}" if error else "the peer closed the connection")
 
-    def data_received(self, data: bytes) -> None:
-        self._received += data
+    def get_buffer(self, _size_hint: int) -> memoryview:
+        return self._buffer
+
+    def buffer_updated(self, count: int) -> None:
+        self._received += self._buffer[:count]
         self._woken.set()
         if len(self._received) > _UNREAD_MAX and self._transport is not None and not self._is_paused:
             self._is_paused = True

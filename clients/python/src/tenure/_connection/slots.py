@@ -6,11 +6,12 @@ was cancelled.
 
 from __future__ import annotations
 
-import contextlib
 from collections import OrderedDict
-from collections.abc import Iterator
 
 from .._latch import Latch
+
+_AT_ONCE = Latch()
+_AT_ONCE.set("admitted")
 
 
 class Slots:
@@ -20,22 +21,21 @@ class Slots:
         self._free = count
         self._waiting: OrderedDict[Latch, None] = OrderedDict()
 
-    @contextlib.contextmanager
-    def queue(self) -> Iterator[Latch]:
-        """Provide a latch that is set once the caller has a slot. Leaving gives up the slot or the place."""
+    def queue(self) -> Latch:
+        """Return a latch that is set once the caller has a slot. It must be passed to `leave`."""
+        if self._free:
+            self._free -= 1
+            return _AT_ONCE
+
         admitted = Latch()
         self._waiting[admitted] = None
-        try:
-            self._admit()
-            yield admitted
-        finally:
-            if admitted.reason:
-                self._free += 1
-            else:
-                del self._waiting[admitted]
-            self._admit()
+        return admitted
 
-    def _admit(self) -> None:
-        while self._free and self._waiting:
-            self._free -= 1
+    def leave(self, admitted: Latch) -> None:
+        """Give up the slot or the place."""
+        if not admitted.reason:
+            del self._waiting[admitted]
+        elif self._waiting:
             self._waiting.popitem(last=False)[0].set("admitted")
+        else:
+            self._free += 1
