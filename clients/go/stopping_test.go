@@ -17,7 +17,8 @@ import (
 
 // transfer asks the leader of the election e to hand over to a new candidate, which then runs lead.
 func (s *server) transfer(lead func(context.Context, *tenure.Term) error) {
-	other := connect(s.t, s.endpoint).Election("e")
+	// The transfer waits for a renewal of its target.
+	other := connect(s.t, s.endpoint, tenure.TTL(15*time.Second)).Election("e")
 	background(func() error { return other.Lead(s.t.Context(), tenure.Candidate{ID: "other"}, lead) })
 	eventually(s.t, "the successor waits", func() bool {
 		waiting, err := other.Candidates(s.t.Context())
