@@ -147,7 +147,7 @@ async def declines_without_quorum(cell: Cell) -> None:
     async for _ in attempts("stuck", "the candidate never stood"):
         election = await cell.call("leader", detail=True)
         require(election.get("vacant"), "wrong-result", "a final rank was elected without a quorum")
-        if candidates := election.get("candidates"):
+        if candidates := election.get("candidates", []):
             break
     require(candidates[0].get("stands_again"), "wrong-result", "the loop does not declare that it returns")
 
