@@ -503,8 +503,8 @@ const (
 	TransferEvent_TOO_FEW_REPORTS TransferEvent_Reason = 8
 	// With `accept_loss`: the election has a leader or no quorum, or waits for a revocation or a delay.
 	TransferEvent_NO_LOSS TransferEvent_Reason = 9
-	// The target has not renewed its session within the TTL, or within the greater of `deadline_s` and
-	// 60 s. If the phase REQUESTED came before, it was elected, but may be dead.
+	// The target's session has ended without a renewal. If the phase REQUESTED came before, the target
+	// was elected first.
 	TransferEvent_TARGET_UNHEARD TransferEvent_Reason = 10
 	// The policy's preemption would replace the target with a candidate of greater priority.
 	TransferEvent_WOULD_BE_PREEMPTED TransferEvent_Reason = 11

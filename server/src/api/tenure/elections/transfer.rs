@@ -21,8 +21,6 @@ use crate::node::LocalStore;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time for which a renewal shows that the target is alive.
 const FRESH: Duration = Duration::from_secs(1);
-/// Least time to wait for a renewal. It covers a third of every usual TTL.
-const PATIENCE_S: i64 = 60;
 
 struct Transfer {
     headers: Headers,
@@ -123,15 +121,14 @@ impl Transfer {
         Ok(elections(&self.store).history(&request).await?.terms.pop())
     }
 
-    /// Returns the first of `sessions` that is renewed from now on, or `None` if all end or stay silent.
+    /// Returns the first of `sessions` that is renewed from now on, or `None` if all end.
     async fn wait_for_renewal(&self, mut sessions: Vec<i64>) -> Result<Option<i64>, Error> {
         let seconds = |count: i64| Duration::from_secs(count.try_into().unwrap_or(0));
-        let give_up = self.store.now() + seconds(self.request.deadline_s.max(PATIENCE_S));
         // The latest time at which each session expires unless it is renewed, by the Raft term in which that
         // was seen: a new leader extends all leases.
         let mut expiries = BTreeMap::new();
 
-        while !sessions.is_empty() && self.store.now() < give_up {
+        while !sessions.is_empty() {
             for session in sessions.clone() {
                 let asked_at = self.store.now();
                 let Some(left) = self.store.time_to_live(session).await? else {
