@@ -42,15 +42,14 @@ pub(super) async fn start(
     let (targets, revision) =
         elections(&store).transfer_targets(&request).await.map_err(reason::from_error)?;
     // With `skip_delay`, the operator vouches for the target.
-    let (targets, heard_at) =
-        if request.skip_delay { (Vec::new(), Some(store.now())) } else { (targets, None) };
+    let targets = if request.skip_delay { Vec::new() } else { targets };
     let mut transfer = Transfer {
         headers: headers.clone(),
         store,
         request,
         targets,
         progress: None,
-        heard_at,
+        heard_at: None,
         is_requested: false,
     };
     if transfer.targets.is_empty() {
@@ -97,7 +96,7 @@ impl Transfer {
 
         let is_elected = self.is_requested && matches!(event.phase(), Phase::Committed | Phase::Forced);
         let is_fresh = self.heard_at.is_some_and(|heard_at| self.store.now() < heard_at + FRESH);
-        if is_elected && !is_fresh && !self.has_lived_in(event.epoch).await? {
+        if is_elected && !is_fresh && !self.request.skip_delay && !self.has_lived_in(event.epoch).await? {
             return Ok(Some(unheard(event)));
         }
         Ok(Some(event))
