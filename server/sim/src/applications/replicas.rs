@@ -140,7 +140,7 @@ pub async fn follow_list(context: &Context, election: &Election, epoch: i64) {
                     election.candidates.clone().filter(|host| ids.contains(&instance_id(*host))).collect();
             }
         }
-        context.pause(2_000).await;
+        context.pause(if context.is_calm() { 100 } else { 2_000 }).await;
         if context.is_calm() && !context.record().is_relisting {
             return;
         }
@@ -150,7 +150,7 @@ pub async fn follow_list(context: &Context, election: &Election, epoch: i64) {
 /// Writes or copies at random times, so that the replicas lag by different amounts.
 pub async fn replicate(context: Context, election: &Election) {
     while !context.is_calm() || context.record().is_relisting {
-        context.pause(if context.one_in(4) { 2_000 } else { 200 }).await;
+        context.pause(if context.one_in(4) && !context.is_calm() { 2_000 } else { 200 }).await;
         context.record().replicas.entry(election.name).or_default().step(context.index);
     }
 }
