@@ -7,9 +7,11 @@ pub(crate) mod slot;
 use crate::key::{Root, hexadecimal};
 use crate::step::Step;
 
+const NOTICE: &str = "notice";
+
 /// Returns the key that is written whenever a session's owner should read a new report.
 pub fn notice_key(root: &Root, session: i64) -> Vec<u8> {
-    root.key(&["notice", &hexadecimal(session)])
+    root.key(&[NOTICE, &hexadecimal(session)])
 }
 
 /// Adds a write of the session's notice key to `step`, to wake the streams that follow the session.

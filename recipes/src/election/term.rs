@@ -116,8 +116,11 @@ impl<P: Primitives> Elections<P> {
 
     /// Acknowledges the revocation of an ended term, if its leader has no acquisition id.
     async fn acknowledge(&self, keys: &Keys, leader: &Candidate, token: i64) -> Result<(), Failure> {
-        let record = revocation::key(&self.root, leader.session_id, 0, keys.name(), None);
-        if leader.acquisition_id == 0 && revocation::acknowledge(&self.primitives, record, token).await? {
+        let (session, owner) = (leader.session_id, None);
+        if leader.acquisition_id == 0
+            && revocation::acknowledge(&self.primitives, &self.root, session, keys.name(), owner, token)
+                .await?
+        {
             self.run_due_transitions(keys).await?;
         }
         Ok(())

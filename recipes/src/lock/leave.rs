@@ -213,8 +213,7 @@ impl<P: Primitives> Call<'_, P> {
 
         // With `skip_delay`, there is no barrier, and only the caller can name the owner.
         let Some(owner) = holder.as_ref().or(owner) else { return Ok(()) };
-        let record = revocation::key(root, owner.session, 0, name, Some(&owner.id));
-        if revocation::acknowledge(primitives, record, token).await? {
+        if revocation::acknowledge(primitives, root, owner.session, name, Some(&owner.id), token).await? {
             reconcile_after(primitives, root, name, &[self.keys().revoked(owner)], unix_ms).await?;
         }
         Ok(())

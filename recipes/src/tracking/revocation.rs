@@ -1,12 +1,15 @@
 //! Revocations of grants. Each has a record below its session's id and, unless the operator
 //! skipped the wait, a barrier key that blocks successors. Both disappear together: when the holder
 //! acknowledges, or when its deadline has certainly passed.
+//!
+//! A session can outlast that deadline, for example through a change of the Raft leader. No report shows
+//! the loss of a grant without an acquisition id, so a mark on the session stays until it is acknowledged.
 
 use std::collections::BTreeSet;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use tenure_proto::mvccpb::KeyValue;
-use tenure_proto::tenure::v1::RevocationRecord;
+use tenure_proto::tenure::v1::{Revocation, RevocationRecord};
 
 use crate::key::{Root, hexadecimal};
 use crate::planted::{self, Bug};
@@ -88,6 +91,18 @@ pub(crate) fn begin(step: &mut Step, root: &Root, record: &RevocationRecord, own
     let name = record.revocation.as_ref().map_or("", |revocation| &revocation.name);
     step.put(key(root, record.session, record.acquisition_id, name, owner), record, NO_LEASE);
     super::notify(step, root, record.session);
+
+    if let Some(revocation) = record.revocation.as_ref().filter(|_| record.acquisition_id == 0) {
+        let mark = Revocation { token: revocation.token, ..Revocation::default() };
+        step.put(mark_key(root, record.session, name, owner), &mark, record.session);
+    }
+}
+
+fn mark_key(root: &Root, session: i64, name: &str, owner: Option<&str>) -> Vec<u8> {
+    let session = hexadecimal(session);
+    let mut segments = vec![super::NOTICE, &session, name];
+    segments.extend(owner);
+    root.key(&segments)
 }
 
 /// Returns the key of a record. `owner` is a lock holder's id, which tells apart the grants that have
@@ -105,11 +120,14 @@ pub(crate) fn key(
     root.key(&segments)
 }
 
-/// Acknowledges the revocation of a grant without an acquisition id, if the record at `key` has this
-/// token. Returns whether it has; the caller must then run the transitions that are due.
+/// Acknowledges the revocation of the grant with this token and no acquisition id. `owner` is as in
+/// [`key`]. Returns whether there was one; the caller must then run the transitions that are due.
 pub(crate) async fn acknowledge<P: Primitives>(
     primitives: &P,
-    key: Vec<u8>,
+    root: &Root,
+    session: i64,
+    name: &str,
+    owner: Option<&str>,
     token: i64,
 ) -> Result<bool, Failure> {
     let has_token =
@@ -117,13 +135,25 @@ pub(crate) async fn acknowledge<P: Primitives>(
 
     // The start of the timer changes the record, so read until it is gone.
     for attempt in 0..ATTEMPTS_MAX {
-        let mut found = Reads::default().key(key.clone()).run(primitives, Freshness::Linearizable).await?;
-        let Some(pending) = found.take_one().map(Pending::decode).transpose()?.filter(has_token) else {
-            return Ok(attempt > 0);
-        };
+        let reads = Reads::default()
+            .key(key(root, session, 0, name, owner))
+            .key(mark_key(root, session, name, owner));
+        let mut found = reads.run(primitives, Freshness::Linearizable).await?;
 
         let mut step = Step::default();
-        pending.remove(&mut step);
+        if let Some(pending) = found.take_one().map(Pending::decode).transpose()?.filter(has_token) {
+            pending.remove(&mut step);
+        }
+        if let Some(mark) = found.take_one()
+            && decode::<Revocation>(&mark)?.token == token
+        {
+            step.require_unchanged(mark.key.clone(), mark.mod_revision);
+            step.delete(mark.key);
+        }
+
+        if step.changes_nothing() {
+            return Ok(attempt > 0);
+        }
         step.run(primitives).await?;
     }
     Err(Failure::contended(format!("too many concurrent changes to the revocation of token {token}; retry")))
@@ -138,7 +168,8 @@ pub async fn is_untold<P: Primitives>(
     has_report: bool,
 ) -> Result<bool, Failure> {
     let range = if has_report { range_of(root, session, 0) } else { range(root, session) };
-    let found = Reads::default().count(range).run(primitives, Freshness::Linearizable).await?;
+    let marks = root.below(&[super::NOTICE, &hexadecimal(session)]);
+    let found = Reads::default().count(range).count(marks).run(primitives, Freshness::Linearizable).await?;
     Ok(found.counts.iter().any(|count| *count > 0) && !planted::is(Bug::SilentRenewal))
 }
 

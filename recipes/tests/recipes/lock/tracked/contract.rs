@@ -89,7 +89,8 @@ fn successor_waits_for_a_revoked_holder_without_an_acquisition_id() {
             fixture.run(|store| kind.release(store, token)).unwrap();
         }
         assert_eq!(waiter_after(&fixture, if acknowledges { 0 } else { 70 }), State::Granted, "{kind:?}");
-        assert!(!is_untold());
+        // A session that has outlasted the wait must still learn that its grant is gone.
+        assert_eq!(is_untold(), !is_killed && !acknowledges, "{kind:?}");
     }
 }
 
