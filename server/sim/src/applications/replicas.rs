@@ -62,10 +62,11 @@ impl Replicas {
         Ok(())
     }
 
-    /// Lets a primary write an entry, or a standby copy the log of the latest primary.
-    fn step(&mut self, host: usize) {
+    /// Lets a primary write an entry, or a standby copy the log of the latest primary. After the faults,
+    /// all learn of the latest term.
+    fn step(&mut self, host: usize, is_calm: bool) {
         let replica = self.replicas.entry(host).or_default();
-        let own_epoch = replica.log.last().copied().filter(|epoch| *epoch > replica.ended_epoch);
+        let own_epoch = replica.log.last().copied().filter(|epoch| *epoch > replica.ended_epoch && !is_calm);
         let Some(epoch) = own_epoch.or_else(|| self.primaries.keys().last().copied()) else { return };
         let Some(primary) = self.primaries.get_mut(&epoch).filter(|_| epoch > replica.ended_epoch) else {
             return;
@@ -151,6 +152,7 @@ pub async fn follow_list(context: &Context, election: &Election, epoch: i64) {
 pub async fn replicate(context: Context, election: &Election) {
     while !context.is_calm() || context.record().is_relisting {
         context.pause(if context.one_in(4) && !context.is_calm() { 2_000 } else { 200 }).await;
-        context.record().replicas.entry(election.name).or_default().step(context.index);
+        let is_calm = context.is_calm();
+        context.record().replicas.entry(election.name).or_default().step(context.index, is_calm);
     }
 }
