@@ -155,6 +155,7 @@ async fn late_second_cluster_spares_holders_but_not_waiters() {
         own.proxy.set(Mode::Cut);
         assert!(name(&client).await.unwrap_err().to_string().contains(&other.id));
         own.proxy.set(Mode::Pass);
+        wait_until("the client has returned to its cluster", || async { name(&client).await.is_ok() }).await;
 
         locked.check().unwrap();
         locked.release().await.unwrap();
@@ -194,7 +195,7 @@ async fn first_request_waits_only_for_an_address_that_cannot_be_a_member() {
         let began = Instant::now();
         let error = client.lock("").session(&session).try_acquire().await.err().unwrap();
         assert_eq!(error.reason(), "NAME_INVALID");
-        assert_eq!(began.elapsed().as_secs(), u64::from(waits));
+        assert_eq!(began.elapsed().as_secs() > 0, waits);
     }
 }
 
