@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use tenure_proto::mvccpb::KeyValue;
-use tenure_proto::tenure::v1::{Revocation, RevocationRecord};
+use tenure_proto::tenure::v1::RevocationRecord;
 
 use crate::key::{Root, hexadecimal};
 use crate::planted::{self, Bug};
@@ -93,16 +93,12 @@ pub(crate) fn begin(step: &mut Step, root: &Root, record: &RevocationRecord, own
     super::notify(step, root, record.session);
 
     if let Some(revocation) = record.revocation.as_ref().filter(|_| record.acquisition_id == 0) {
-        let mark = Revocation { token: revocation.token, ..Revocation::default() };
-        step.put(mark_key(root, record.session, name, owner), &mark, record.session);
+        step.touch(mark_key(root, record.session, revocation.token, name), record.session);
     }
 }
 
-fn mark_key(root: &Root, session: i64, name: &str, owner: Option<&str>) -> Vec<u8> {
-    let session = hexadecimal(session);
-    let mut segments = vec![super::NOTICE, &session, name];
-    segments.extend(owner);
-    root.key(&segments)
+fn mark_key(root: &Root, session: i64, token: i64, name: &str) -> Vec<u8> {
+    root.key(&[super::NOTICE, &hexadecimal(session), &hexadecimal(token), name])
 }
 
 /// Returns the key of a record. `owner` is a lock holder's id, which tells apart the grants that have
@@ -137,17 +133,14 @@ pub(crate) async fn acknowledge<P: Primitives>(
     for attempt in 0..ATTEMPTS_MAX {
         let reads = Reads::default()
             .key(key(root, session, 0, name, owner))
-            .key(mark_key(root, session, name, owner));
+            .key(mark_key(root, session, token, name));
         let mut found = reads.run(primitives, Freshness::Linearizable).await?;
 
         let mut step = Step::default();
         if let Some(pending) = found.take_one().map(Pending::decode).transpose()?.filter(has_token) {
             pending.remove(&mut step);
         }
-        if let Some(mark) = found.take_one()
-            && decode::<Revocation>(&mark)?.token == token
-        {
-            step.require_unchanged(mark.key.clone(), mark.mod_revision);
+        if let Some(mark) = found.take_one() {
             step.delete(mark.key);
         }
 
