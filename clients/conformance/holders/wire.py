@@ -126,7 +126,11 @@ async def barrier(action: str, mode: str, episode: Episode) -> None:
 
     deadline = now() + ttl * CERTAIN
     assume(vouches(await holder.renew(), grant), "the holder expired before the revocation")
-    await resource.revoke(action, grant)
+    revocation = asyncio.create_task(resource.revoke(action, grant))
+    while not (await asyncio.wait([revocation], timeout=1.5))[0]:
+        # A transfer starts only once its target has renewed.
+        await successor.renew()
+    await revocation
     observed = False
 
     async for _ in attempts("stuck", "the successor was never granted", interval=0.2):
