@@ -359,7 +359,11 @@ PAGES = {
                 template=PYTHON_HANDOVER,
                 trigger="target/debug/tenure transfer db/main --to n2 || true",
             ),
-            "rank=": Program("promoted", template=PYTHON_REPLICA),
+            "rank=": Program(
+                "promoted",
+                template=PYTHON_REPLICA,
+                trigger="target/debug/tenure policy election db/replicated --replicas n1",
+            ),
             "check(ping)": Program("found port 8080", template=PYTHON_SERVICE),
             "uvicorn.Server": Skip("the step `rolling-deploy` runs this server"),
             "signal.SIGTERM, lambda": Program("the loop has ended", template=PYTHON_WORKER),
@@ -387,7 +391,11 @@ PAGES = {
             ),
             "db.Register": Program("found port 8080", template=GO_SERVICE),
             "term.Handover()": Program("handing over to n2", template=GO_HANDOVER),
-            "LiveRank": Program("ranked, then elected", template=GO_RANK),
+            "LiveRank": Program(
+                "ranked, then elected",
+                template=GO_RANK,
+                trigger="target/debug/tenure policy election db/ranked --replicas n1",
+            ),
             "db.Shutdown": Program("undisturbed true", template=GO_SHUTDOWN),
             "GuardKey": Program("succeeded true", template=GO_WITH_ETCD),
         }
