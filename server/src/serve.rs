@@ -230,7 +230,6 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
 
     node.readiness.set_serving();
     servers.spawn(checks.run_until(stopped(stopping.clone())));
-    dns::warn_if_empty(&config, &node);
     log_ready(&config, &identity, &node);
     supervisor.ready();
 
@@ -289,6 +288,7 @@ async fn stopped(mut stopping: watch::Receiver<bool>) {
 
 /// Logs that the member serves clients, its addresses, and a command to try.
 fn log_ready(config: &Config, identity: &Identity, node: &Node) {
+    dns::warn_if_empty(config, node);
     let urls: Vec<String> = config.listen.client.iter().map(|url| url.url().to_string()).collect();
     tracing::info!(
         name = config.name, member = %identity.member, cluster = %identity.cluster, urls = urls.join(","),
