@@ -74,7 +74,7 @@ class Database:
         return epoch << LSN_BITS | lsn
 
     def wait_for_end_of_stream(self) -> None:
-        """Let a primary that is shutting down send the rest of its WAL, so that it can rejoin without a copy."""
+        """Let a stopping primary send the rest of its WAL, so that it can rejoin without a copy."""
         if self.role == "following":
             self.wait_for(f"SELECT 1 WHERE NOT EXISTS ({RECEIVER})", LAST_WAL_SECONDS_MAX)
 

@@ -29,7 +29,11 @@ class Relay:
             threading.Thread(target=self.serve, args=(client, member_port), daemon=True).start()
 
     def serve(self, client: socket.socket, member_port: int) -> None:
-        with contextlib.suppress(OSError), client, socket.create_connection(("127.0.0.1", member_port)) as member:
+        with (
+            contextlib.suppress(OSError),
+            client,
+            socket.create_connection(("127.0.0.1", member_port)) as member,
+        ):
             responses = threading.Thread(target=self.forward, args=(member, client), daemon=True)
             responses.start()
             self.forward(client, member)

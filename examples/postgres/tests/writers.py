@@ -29,7 +29,7 @@ class Row:
 
 
 class Writers:
-    """One client per node, which ignores the election, one with the primary's DNS name, and one with all hosts."""
+    """One client per node, which ignores the election, one with the DNS name, and one with all hosts."""
 
     def __init__(self, deployment: Deployment) -> None:
         self.deployment = deployment
