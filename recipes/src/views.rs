@@ -25,7 +25,7 @@ type Range = (Vec<u8>, Vec<u8>);
 type Erased = dyn Any + Send + Sync;
 type SeriesKey = (TypeId, Range);
 
-/// What a view holds. All that grows with the range is in one map.
+/// The content of a view. One map holds all entries that grow with the range.
 pub(crate) trait State: Clone + Send + Sync + 'static {
     type Key: Clone + Ord + Send + Sync;
     type Value: Clone + PartialEq + Send + Sync;

@@ -1,4 +1,4 @@
-//! What a lookup with `detail` adds to a view: the absent instances that have failed, and the hosts.
+//! Adds the failed absent instances and the hosts to a view, for a lookup with `detail`.
 //! Both depend on the whole range, so the pages of a lookup share them.
 
 use std::sync::Arc;

@@ -44,7 +44,7 @@ pub enum Fault {
 pub struct Calls {
     pub txns: usize,
     pub ranges: usize,
-    /// Of the ranges, those that need the leader.
+    /// Number of range reads that need the leader.
     pub linearizable: usize,
     pub watches: usize,
     /// Changes delivered to watchers.
