@@ -92,7 +92,6 @@ pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<Recovered, OpenErro
 
     let mut replay = Replay::default();
     replay.apply_segments(&log)?;
-    replay.check_missing(&log)?;
 
     // A torn batch at the end is not overwritten; the writer continues in a new segment.
     let mut active = replay.active.take();
@@ -103,6 +102,7 @@ pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<Recovered, OpenErro
     }
 
     let unlinked = replay.classify_unlinked(unlinked, active.as_ref())?;
+    replay.check_missing(&log)?;
     let prepared = unlinked.prepared;
     let torn = torn.or(unlinked.torn);
 
@@ -409,12 +409,13 @@ impl Replay {
                 continue;
             }
 
+            // A truncated segment has lost its checkpoint, so it is checked before it serves as a witness.
+            let torn = self.find_torn(&segment, FIRST_BATCH_SECTOR)?;
             let written = segment.preparation.active;
             if written > active.map_or(0, |active| active.segment.number) {
-                return Err(missing_segment(&segment, written));
+                return Err(missing_segment(&segment, written, ""));
             }
 
-            let torn = self.find_torn(&segment, FIRST_BATCH_SECTOR)?;
             if torn.is_none() && unlinked.prepared.is_none() {
                 unlinked.prepared = Some(segment);
             } else {
@@ -425,15 +426,20 @@ impl Replay {
         Ok(unlinked)
     }
 
-    /// Checks that all entries before the oldest segment were purged. Otherwise a file is missing.
+    /// Checks that all entries before the oldest segment were purged. Otherwise that segment's
+    /// predecessor is missing, or the log's end with the record of the purge. Call this after the
+    /// checks of the end, which can name the damaged file with certainty.
     fn check_missing(&self, log: &[LogSegment]) -> Result<(), OpenError> {
-        let (Some(oldest), Some(missing)) = (log.first(), self.missing) else { return Ok(()) };
+        let (Some(oldest), Some(newest), Some(missing)) = (log.first(), log.last(), self.missing) else {
+            return Ok(());
+        };
         if self.extent.purged().is_some_and(|purged| purged.index >= missing) {
             return Ok(());
         }
 
         let (number, _) = oldest.checkpoint.previous.unwrap_or_default();
-        Err(missing_segment(&oldest.segment, number))
+        let alternative = format!(", or {} has lost its end", newest.segment.path.display());
+        Err(missing_segment(&oldest.segment, number, &alternative))
     }
 
     /// Scans the sectors from `end` onwards for the remains of a torn batch. Fails on a corrupt
@@ -531,9 +537,9 @@ fn read_batch(
 }
 
 /// Returns the error for the segment `number`, to which `witness` refers.
-fn missing_segment(witness: &Segment, number: u64) -> OpenError {
+fn missing_segment(witness: &Segment, number: u64, alternative: &str) -> OpenError {
     let file = segment::path(witness.path.parent().unwrap_or(Path::new("")), number);
-    OpenError::Damaged { file, offset: 0, reason: "it is missing or empty".to_owned() }
+    OpenError::Damaged { file, offset: 0, reason: format!("it is missing or empty{alternative}") }
 }
 
 fn damaged(segment: &Segment, sector_index: u32, reason: &str) -> OpenError {

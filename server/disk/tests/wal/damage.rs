@@ -304,6 +304,36 @@ fn damage_in_acknowledged_batches_is_rejected() {
     assert!(reopen(&lost).is_err(), "a damaged sector may be of any batch");
 }
 
+/// The lost end holds the record of a purge, so the purged segments seem to be missing.
+#[test]
+fn error_names_a_newest_segment_that_has_lost_its_end() {
+    for entries in 8..40 {
+        let disk = FakeDisk::default();
+        let wal = open(&disk);
+        for index in 1..=entries {
+            append(&wal, 1, index..index + 1, 400).unwrap();
+        }
+        wal.purge(id(1, entries - 1));
+        save_vote(&wal, 2).unwrap();
+        let whole = content(&wal);
+        wal.close();
+
+        for path in segment_files(&disk) {
+            for length in (0..disk.contents(&path).len() as u64).step_by(512) {
+                let copy = disk.fork();
+                copy.truncate(&path, length);
+                match try_open(&copy) {
+                    Ok(wal) => assert_eq!(content(&wal).last, whole.last, "{path:?} at {length}"),
+                    Err(error) => {
+                        let error = error.to_string();
+                        assert!(error.contains(path.to_str().unwrap()), "{path:?} at {length}: {error}");
+                    }
+                }
+            }
+        }
+    }
+}
+
 /// A segment that is missing, or belongs to another log or place, is detected.
 #[test]
 fn missing_or_foreign_segment_is_rejected() {

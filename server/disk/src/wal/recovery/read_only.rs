@@ -65,7 +65,6 @@ impl ReadOnlyLog {
 fn replay_segments(replay: &mut Replay, segments: Vec<SegmentFile>) -> Result<(), OpenError> {
     let (log, unlinked) = link_segments(segments)?;
     replay.apply_segments(&log)?;
-    replay.check_missing(&log)?;
 
     // A torn batch is not damage, so only the errors of `find_torn` matter.
     let Some(active) = &replay.active else { return Ok(()) };
@@ -73,5 +72,5 @@ fn replay_segments(replay: &mut Replay, segments: Vec<SegmentFile>) -> Result<()
     for newer in unlinked.iter().filter(|segment| segment.number > active.segment.number) {
         replay.find_torn(newer, super::FIRST_BATCH_SECTOR)?;
     }
-    Ok(())
+    replay.check_missing(&log)
 }
