@@ -25,6 +25,7 @@ pub const IDS_MAX: usize = 1_000;
 const PASSES_MAX: usize = 64;
 /// Leaves room, within the 128 operations of a transaction, for the keys of a waiter for 8 locks.
 const WAITERS_PER_TXN: usize = 96;
+const MARKS_PER_TXN: usize = 128;
 
 /// Ends the acquisitions with these ids in any state, including ones that have not started yet.
 pub async fn end<P: LeaseKeys>(
@@ -49,7 +50,26 @@ pub async fn end<P: LeaseKeys>(
     let call = Call { primitives, root, session, ids: Some(ids.iter().copied().collect()), unix_ms };
     let kill = None;
     call.clear(kill).await?;
-    call.acknowledge().await
+    call.acknowledge().await?;
+    Ok(remove_marks(primitives, root, session, ids).await?)
+}
+
+/// Deletes the marks that revocations of these acquisitions have left on the session.
+async fn remove_marks<P: LeaseKeys>(
+    primitives: &P,
+    root: &Root,
+    session: i64,
+    ids: &[i64],
+) -> Result<(), Failure> {
+    let prefixes: Vec<_> = ids.iter().map(|id| revocation::marks_of(root, session, *id).0).collect();
+    let (marks, _) = primitives.lease_keys(session, &prefixes).await?.unwrap_or_default();
+
+    for batch in marks.chunks(MARKS_PER_TXN) {
+        let mut step = Step::default();
+        batch.iter().for_each(|mark| step.delete(mark.key.clone()));
+        primitives.txn(step.into_txn()).await?;
+    }
+    Ok(())
 }
 
 /// Acknowledges all revocations of a session, which may have ended.

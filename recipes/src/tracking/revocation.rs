@@ -2,8 +2,8 @@
 //! skipped the wait, a barrier key that blocks successors. Both disappear together: when the holder
 //! acknowledges, or when its deadline has certainly passed.
 //!
-//! A session can outlast that deadline, for example through a change of the Raft leader. No report shows
-//! the loss of a grant without an acquisition id, so a mark on the session stays until it is acknowledged.
+//! A session can outlast that deadline, for example through a change of the Raft leader. A renewal that
+//! cannot show the loss must then still fail, so a mark on the session stays until it is acknowledged.
 
 use std::collections::BTreeSet;
 
@@ -92,13 +92,20 @@ pub(crate) fn begin(step: &mut Step, root: &Root, record: &RevocationRecord, own
     step.put(key(root, record.session, record.acquisition_id, name, owner), record, NO_LEASE);
     super::notify(step, root, record.session);
 
-    if let Some(revocation) = record.revocation.as_ref().filter(|_| record.acquisition_id == 0) {
-        step.touch(mark_key(root, record.session, revocation.token, name), record.session);
+    if let Some(revocation) = &record.revocation {
+        let mark = mark_key(root, record.session, record.acquisition_id, revocation.token, name);
+        step.touch(mark, record.session);
     }
 }
 
-fn mark_key(root: &Root, session: i64, token: i64, name: &str) -> Vec<u8> {
-    root.key(&[super::NOTICE, &hexadecimal(session), &hexadecimal(token), name])
+fn mark_key(root: &Root, session: i64, acquisition_id: i64, token: i64, name: &str) -> Vec<u8> {
+    let [session, id, token] = [session, acquisition_id, token].map(hexadecimal);
+    root.key(&[super::NOTICE, &session, &id, &token, name])
+}
+
+/// Returns the key range of an acquisition's marks.
+pub(crate) fn marks_of(root: &Root, session: i64, acquisition_id: i64) -> (Vec<u8>, Vec<u8>) {
+    root.below(&[super::NOTICE, &hexadecimal(session), &hexadecimal(acquisition_id)])
 }
 
 /// Returns the key of a record. `owner` is a lock holder's id, which tells apart the grants that have
@@ -133,7 +140,7 @@ pub(crate) async fn acknowledge<P: Primitives>(
     for attempt in 0..ATTEMPTS_MAX {
         let reads = Reads::default()
             .key(key(root, session, 0, name, owner))
-            .key(mark_key(root, session, token, name));
+            .key(mark_key(root, session, 0, token, name));
         let mut found = reads.run(primitives, Freshness::Linearizable).await?;
 
         let mut step = Step::default();
@@ -160,9 +167,12 @@ pub async fn is_untold<P: Primitives>(
     session: i64,
     has_report: bool,
 ) -> Result<bool, Failure> {
-    let range = if has_report { range_of(root, session, 0) } else { range(root, session) };
-    let marks = root.below(&[super::NOTICE, &hexadecimal(session)]);
-    let found = Reads::default().count(range).count(marks).run(primitives, Freshness::Linearizable).await?;
+    let (records, marks) = if has_report {
+        (range_of(root, session, 0), marks_of(root, session, 0))
+    } else {
+        (range(root, session), root.below(&[super::NOTICE, &hexadecimal(session)]))
+    };
+    let found = Reads::default().count(records).count(marks).run(primitives, Freshness::Linearizable).await?;
     Ok(found.counts.iter().any(|count| *count > 0) && !planted::is(Bug::SilentRenewal))
 }
 

@@ -95,6 +95,29 @@ fn successor_waits_for_a_revoked_holder_without_an_acquisition_id() {
 }
 
 #[test]
+fn renewal_without_a_report_cannot_tell_of_a_revocation_until_it_is_acknowledged() {
+    for (kind, wait_s) in KINDS.into_iter().flat_map(|kind| [(kind, 0), (kind, 70)]) {
+        let fixture = Fixture::with_sessions(&[1, 2]);
+        let is_untold = |has_report| {
+            let read = |store| async move { revocation::is_untold(&store, &root(), 1, has_report).await };
+            fixture.run(read).unwrap()
+        };
+        let token = fixture.run(|store| kind.acquire(store, 1, 1)).unwrap().unwrap();
+        assert_eq!(fixture.run(|store| kind.acquire(store, 2, 1)), Ok(None));
+        fixture.run(|store| kind.revoke(store, token, false)).unwrap();
+
+        // The session outlasts the longer wait, and with it the record of the revocation.
+        let expected = if wait_s == 0 { State::Waiting } else { State::Granted };
+        assert_eq!(waiter_after(&fixture, wait_s), expected, "{kind:?}");
+        fixture.run(|store| end(store, 1, 2)).unwrap();
+        assert_eq!([true, false].map(is_untold), [false, true], "{kind:?}");
+
+        fixture.run(|store| end(store, 1, 1)).unwrap();
+        assert_eq!([true, false].map(is_untold), [false, false], "{kind:?}");
+    }
+}
+
+#[test]
 fn successor_starts_when_the_revoked_holder_acknowledges() {
     each_revocation(0, |fixture, revoke| {
         revoke(false);
