@@ -20,7 +20,6 @@ mod eligibility;
 pub(crate) mod keys;
 mod lookup;
 mod observe;
-mod ops;
 mod policy;
 pub(crate) mod quorum;
 mod rules;
@@ -32,7 +31,7 @@ mod transfer;
 mod transition;
 mod validate;
 
-use tenure_proto::etcdserverpb::{ResponseHeader, TxnRequest};
+use tenure_proto::etcdserverpb::ResponseHeader;
 use tenure_proto::tenure::v1::ended::How;
 use tenure_proto::tenure::v1::{ElectionResignRequest, ElectionTerm};
 
@@ -42,6 +41,7 @@ use crate::layout::InternalKey;
 use crate::primitives::{Failure, Primitives, has_space};
 use crate::refusal::Error;
 use crate::session;
+use crate::step::Step;
 use crate::tracking::revocation;
 use keys::{KeyRole, Keys};
 use rules::Verdict;
@@ -133,7 +133,7 @@ impl<P: Primitives> Elections<P> {
     /// its session ended.
     async fn read(&self, keys: &Keys, candidates: Candidates<'_>) -> Result<State, Failure> {
         let response = self.primitives.txn(State::read_txn(keys, candidates)).await?;
-        let mut state = State::from_response(keys, response)?;
+        let mut state = State::from_results(keys, response.into())?;
         state.unix_ms = self.primitives.term_unix_ms();
         state.cluster_id = self.primitives.cluster_id();
 
@@ -233,8 +233,7 @@ impl<P: Primitives> Elections<P> {
         }
 
         let strict_order = attempts.conflicts < STRICT_ORDER_ATTEMPTS;
-        let txn = transition.txn(keys, state, &leases, strict_order);
-        let attempt = self.commit(txn).await?;
+        let attempt = self.commit(transition.step(keys, state, &leases, strict_order)).await?;
 
         if matches!(attempt, Attempt::Done(_))
             && transition.revocation.is_some()
@@ -249,9 +248,8 @@ impl<P: Primitives> Elections<P> {
     }
 
     /// Runs a transaction, and returns its revision if its conditions held.
-    async fn commit(&self, txn: TxnRequest) -> Result<Attempt<i64>, Failure> {
-        let response = self.primitives.txn(txn).await?;
-        Ok(if response.succeeded { Attempt::Done(ops::revision(&response)) } else { Attempt::Retry })
+    async fn commit(&self, step: Step) -> Result<Attempt<i64>, Failure> {
+        Ok(step.commit(&self.primitives).await?.map_or(Attempt::Retry, Attempt::Done))
     }
 }
 

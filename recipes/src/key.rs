@@ -163,6 +163,11 @@ fn unescape(segment: &[u8]) -> Option<String> {
     String::from_utf8(name).ok()
 }
 
+/// Returns the smallest key that sorts after `key`.
+pub fn key_after(key: &[u8]) -> Vec<u8> {
+    [key, &[0]].concat()
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]

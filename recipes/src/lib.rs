@@ -18,6 +18,7 @@ pub mod key;
 pub mod layout;
 pub mod lock;
 pub mod outage;
+pub mod pager;
 pub mod patroni;
 #[doc(hidden)]
 pub mod planted;

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use prost::Message;
 use tenure_proto::etcdserverpb::request_op::Request;
 use tenure_proto::etcdserverpb::response_op::Response;
-use tenure_proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest};
+use tenure_proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest, TxnResponse};
 use tenure_proto::mvccpb::KeyValue;
 
 use crate::primitives::{Failure, Primitives};
@@ -38,12 +38,13 @@ impl Reads {
         self
     }
 
+    pub fn keys(self, keys: impl IntoIterator<Item = Vec<u8>>) -> Reads {
+        keys.into_iter().fold(self, Reads::key)
+    }
+
     /// Adds a range read that returns at most `limit` keys. A limit of 0 means no limit.
-    pub fn range(mut self, (from, to): (Vec<u8>, Vec<u8>), limit: i64) -> Reads {
-        let key = from.into();
-        let range_end = to.into();
-        self.0.push(RangeRequest { key, range_end, limit, ..RangeRequest::default() });
-        self
+    pub fn range(self, range: (Vec<u8>, Vec<u8>), limit: i64) -> Reads {
+        self.range_with(range, RangeRequest { limit, ..RangeRequest::default() })
     }
 
     /// Adds a range without a limit.
@@ -61,6 +62,17 @@ impl Reads {
     /// the cost hardly depends on the result.
     pub fn count(self, range: (Vec<u8>, Vec<u8>)) -> Reads {
         self.range_with(range, RangeRequest { count_only: true, ..RangeRequest::default() })
+    }
+
+    /// Makes the reads that were added so far return the state of an earlier revision.
+    pub fn at(mut self, revision: i64) -> Reads {
+        self.0.iter_mut().for_each(|range| range.revision = revision);
+        self
+    }
+
+    /// Returns the reads as a branch of a transaction, whose response converts to [`ReadResults`].
+    pub fn into_operations(self) -> Vec<RequestOp> {
+        self.0.into_iter().map(|range| RequestOp { request: Some(Request::RequestRange(range)) }).collect()
     }
 
     /// Reads all ranges at one revision that satisfies `freshness`.
@@ -92,7 +104,7 @@ impl Reads {
     /// Reads this member's memory. Returns `None` unless all reads are of single keys that it has.
     async fn get_cached<P: Primitives>(&self, primitives: &P) -> Option<ReadResults> {
         // Only `Reads::key` leaves the end empty, and it sets no option.
-        if self.0.iter().any(|range| !range.range_end.is_empty()) {
+        if self.0.iter().any(|range| !range.range_end.is_empty() || range.revision != 0) {
             return None;
         }
 
@@ -120,16 +132,20 @@ impl Reads {
             });
         }
 
-        let operation = |range| RequestOp { request: Some(Request::RequestRange(with_freshness(range))) };
-        let txn = TxnRequest { success: self.0.iter().map(operation).collect(), ..TxnRequest::default() };
-        let response = primitives.txn(txn).await?;
+        let success = Reads(self.0.iter().map(with_freshness).collect()).into_operations();
+        Ok(primitives.txn(TxnRequest { success, ..TxnRequest::default() }).await?.into())
+    }
+}
 
-        let ranges = response.responses.into_iter().map(|op| match op.response {
-            Some(Response::ResponseRange(range)) => (range.kvs, range.count as usize),
-            _ => (Vec::new(), 0),
+/// Keeps the results of a transaction's reads.
+impl From<TxnResponse> for ReadResults {
+    fn from(response: TxnResponse) -> ReadResults {
+        let ranges = response.responses.into_iter().filter_map(|op| match op.response {
+            Some(Response::ResponseRange(range)) => Some((range.kvs, range.count as usize)),
+            _ => None,
         });
         let (ranges, counts) = ranges.unzip();
-        Ok(ReadResults { ranges, counts, revision: response.header.map_or(0, |header| header.revision) })
+        ReadResults { ranges, counts, revision: response.header.map_or(0, |header| header.revision) }
     }
 }
 
@@ -148,6 +164,26 @@ impl ReadResults {
     pub fn into_kvs(self) -> impl Iterator<Item = KeyValue> {
         self.ranges.into_iter().flatten()
     }
+
+    /// Returns the results of the remaining single-key reads.
+    pub fn into_singles(self) -> impl Iterator<Item = Option<KeyValue>> {
+        self.ranges.into_iter().map(|kvs| kvs.into_iter().next())
+    }
+}
+
+/// Reads a fixed set of keys linearizably. Also returns the revision.
+pub async fn read_keys<const N: usize>(
+    primitives: &impl Primitives,
+    keys: [&[u8]; N],
+) -> Result<(i64, [Option<KeyValue>; N]), Failure> {
+    let reads = Reads::default().keys(keys.map(<[u8]>::to_vec));
+    let mut found = reads.run(primitives, Freshness::Linearizable).await?;
+    Ok((found.revision, std::array::from_fn(|_| found.take_one())))
+}
+
+/// Returns a linearizable request for all keys of a range.
+pub fn range_request((from, to): (Vec<u8>, Vec<u8>)) -> RangeRequest {
+    RangeRequest { key: from.into(), range_end: to.into(), ..RangeRequest::default() }
 }
 
 /// Decodes a stored value. Fails only if a client has bypassed the recipes.

@@ -39,7 +39,6 @@ mod selector;
 mod standby;
 mod survey;
 mod traffic;
-mod transition;
 mod validate;
 
 use std::sync::{Arc, Mutex};

@@ -5,18 +5,16 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use prost::Message;
-use tenure_proto::etcdserverpb::request_op::Request;
-use tenure_proto::etcdserverpb::response_op::Response;
-use tenure_proto::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, ResponseOp, TxnRequest};
+use tenure_proto::etcdserverpb::{RangeRequest, TxnRequest};
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::{Belonging, Ended, Session, ended};
 
 use crate::check;
-use crate::guard;
-use crate::key::{Hexadecimal, Root, hexadecimal};
+use crate::key::{Hexadecimal, Root, hexadecimal, key_after};
 use crate::primitives::{Failure, Primitives, grant_timer_lease};
-use crate::reads::{Freshness, Reads};
+use crate::reads::{Freshness, ReadResults, Reads, range_request, read_keys};
 use crate::refusal::{Error, Reason, Refusal};
+use crate::step::{Step, txn_with_retry};
 
 /// Time in seconds that the end of a session stays on record. Longer than a client that reports the
 /// loss may be disconnected.
@@ -167,29 +165,22 @@ async fn write_record<P: Primitives>(
     root: &Root,
     session: &Session,
 ) -> Result<(Option<Session>, i64), Failure> {
-    let put_record = put(session_key(root, session.id), session, session.id);
-    let mut txn = TxnRequest { success: vec![put_record], ..TxnRequest::default() };
+    let mut step = Step::default();
+    step.put(session_key(root, session.id), session, session.id);
     // Deduplicate by client key. The first session stores a copy of its record at `opened_key`, on
     // its own lease. While that key exists, the transaction reads it and writes nothing.
+    let mut otherwise = Reads::default();
     if !session.client_key.is_empty() {
         let key = opened_key(root, &session.client_key);
-        txn.compare.push(absent(&key));
-        txn.failure.push(read(&key));
-        txn.success.push(put(key, session, session.id));
+        step.require_absent(key.clone());
+        step.put(key.clone(), session, session.id);
+        otherwise = otherwise.key(key);
     }
 
-    let response = match primitives.txn(txn.clone()).await {
-        // If the first attempt was committed, the second one finds this session.
-        Err(Failure::Unknown(_)) => primitives.txn(txn).await?,
-        result => result?,
-    };
-
-    let revision = response.header.map_or(0, |header| header.revision);
-    if response.succeeded {
-        return Ok((None, revision));
-    }
-    let found = response.responses.first().and_then(first_kv);
-    Ok((found.map(decode::<Session>).transpose()?, revision))
+    // If a lost attempt was committed, the second one finds this session.
+    let txn = TxnRequest { failure: otherwise.into_operations(), ..step.into_txn() };
+    let mut found = ReadResults::from(txn_with_retry(primitives, txn).await?);
+    Ok((found.take().first().map(decode::<Session>).transpose()?, found.revision))
 }
 
 /// Closes a session at the owner's request. Returns whether the session existed. `unused_lease` is
@@ -244,17 +235,12 @@ async fn record_end<P: Primitives>(
 
     let lease = lease_for_end(primitives, root, unused_lease, ended.unix_ms).await?;
     let key = ended_key(root, ended.session);
-    let txn = TxnRequest {
-        compare: vec![absent(&key)],
-        success: vec![put(key, ended, lease)],
-        failure: Vec::new(),
-    };
+    let mut step = Step::default();
+    step.require_absent(key.clone());
+    step.put(key, ended, lease);
 
-    match primitives.txn(txn.clone()).await {
-        // A retry is safe, because the condition keeps an existing record.
-        Err(Failure::Unknown(_)) => primitives.txn(txn).await?,
-        result => result?,
-    };
+    // A retry is safe, because the condition keeps an existing record.
+    txn_with_retry(primitives, step.into_txn()).await?;
     Ok(true)
 }
 
@@ -349,11 +335,9 @@ pub async fn list<P: Primitives>(
 
     let (mut from, end) = root.below(&["session"]);
     if after != 0 {
-        // Appending a zero byte gives the next possible key.
-        from = session_key(root, after);
-        from.push(0);
+        from = key_after(&session_key(root, after));
     }
-    let range = RangeRequest { key: from.into(), range_end: end.into(), limit, ..RangeRequest::default() };
+    let range = RangeRequest { limit, ..range_request((from, end)) };
     let response = primitives.range(range).await?;
 
     let sessions = response.kvs.iter().map(decode::<Session>).collect::<Result<Vec<_>, _>>()?;
@@ -391,32 +375,8 @@ async fn read_record<P: Primitives, M: Message + Default>(
     primitives: &P,
     key: Vec<u8>,
 ) -> Result<Option<M>, Failure> {
-    let range = RangeRequest { key: key.into(), ..RangeRequest::default() };
-    let response = primitives.range(range).await?;
-    response.kvs.first().map(decode).transpose()
-}
-
-/// Requires that the key does not exist: its creation revision is then 0.
-fn absent(key: &[u8]) -> Compare {
-    guard::compare(key, 0)
-}
-
-fn put(key: Vec<u8>, value: &impl Message, lease: i64) -> RequestOp {
-    let value = Bytes::from(value.encode_to_vec());
-    let put = PutRequest { key: key.into(), value, lease, ..PutRequest::default() };
-    RequestOp { request: Some(Request::RequestPut(put)) }
-}
-
-fn read(key: &[u8]) -> RequestOp {
-    let range = RangeRequest { key: Bytes::copy_from_slice(key), ..RangeRequest::default() };
-    RequestOp { request: Some(Request::RequestRange(range)) }
-}
-
-fn first_kv(response: &ResponseOp) -> Option<&KeyValue> {
-    match &response.response {
-        Some(Response::ResponseRange(range)) => range.kvs.first(),
-        _ => None,
-    }
+    let (_, [record]) = read_keys(primitives, [&key]).await?;
+    record.as_ref().map(decode).transpose()
 }
 
 fn decode<M: Message + Default>(kv: &KeyValue) -> Result<M, Failure> {

@@ -7,8 +7,9 @@ use tenure_proto::etcdserverpb::request_op::Request;
 use tenure_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, TxnResponse,
 };
+use tenure_proto::mvccpb::KeyValue;
 
-use crate::primitives::{Failure, Primitives};
+use crate::primitives::{Failure, NO_LEASE, Primitives};
 
 /// A transaction under construction: its changes apply only if all its conditions hold.
 #[derive(Clone, Default)]
@@ -35,14 +36,23 @@ impl Step {
         self.require_created(key, 0);
     }
 
+    pub fn require_present(&mut self, key: impl Into<Bytes>) {
+        self.compare(key, CompareResult::Greater, TargetUnion::CreateRevision(0));
+    }
+
     /// Requires that the key was created in this revision.
     pub fn require_created(&mut self, key: impl Into<Bytes>, revision: i64) {
-        self.compare(key, CompareTarget::Create, TargetUnion::CreateRevision(revision));
+        self.compare(key, CompareResult::Equal, TargetUnion::CreateRevision(revision));
     }
 
     /// Requires that the key was last written at `revision`. Revision 0 requires a missing key.
     pub fn require_unchanged(&mut self, key: impl Into<Bytes>, revision: i64) {
-        self.compare(key, CompareTarget::Mod, TargetUnion::ModRevision(revision));
+        self.compare(key, CompareResult::Equal, TargetUnion::ModRevision(revision));
+    }
+
+    /// Requires that the key is as it was read, or still absent.
+    pub fn require_as_read(&mut self, key: impl Into<Bytes>, read: Option<&KeyValue>) {
+        self.require_unchanged(key, read.map_or(0, |kv| kv.mod_revision));
     }
 
     /// Makes the step wait for its [turn](crate::turns) among the others that name this key. All steps
@@ -66,32 +76,33 @@ impl Step {
 
     /// Requires that the key exists with this value.
     pub fn require_value(&mut self, key: Vec<u8>, value: &impl Message) {
-        self.compare(key, CompareTarget::Value, TargetUnion::Value(value.encode_to_vec().into()));
+        self.compare(key, CompareResult::Equal, TargetUnion::Value(value.encode_to_vec().into()));
     }
 
     /// Requires that the key exists and that the stored value sorts before `value`.
     pub fn require_value_before(&mut self, key: Vec<u8>, value: Vec<u8>) {
-        self.compare(key, CompareTarget::Value, TargetUnion::Value(value.into()));
-        if let Some(compare) = self.compare.last_mut() {
-            compare.result = CompareResult::Less.into();
-        }
+        self.compare(key, CompareResult::Less, TargetUnion::Value(value.into()));
     }
 
     /// Requires that the key was written fewer than `version` times since its creation.
     pub fn require_version_below(&mut self, key: Vec<u8>, version: i64) {
-        self.compare(key, CompareTarget::Version, TargetUnion::Version(version));
-        if let Some(compare) = self.compare.last_mut() {
-            compare.result = CompareResult::Less.into();
-        }
+        self.compare(key, CompareResult::Less, TargetUnion::Version(version));
     }
 
     /// Requires that no key exists in the range `[from, to)`.
     pub fn require_empty(&mut self, from: Vec<u8>, to: Vec<u8>) {
         // A compare over a range must hold for every key, and no key has the creation revision 0.
-        self.require_created(from, 0);
-        if let Some(compare) = self.compare.last_mut() {
-            compare.range_end = to.into();
-        }
+        self.compare(from, CompareResult::Equal, TargetUnion::CreateRevision(0)).range_end = to.into();
+    }
+
+    /// Requires that every key of the range was created before this revision.
+    pub fn require_created_before(&mut self, (from, to): (Vec<u8>, Vec<u8>), revision: i64) {
+        self.compare(from, CompareResult::Less, TargetUnion::CreateRevision(revision)).range_end = to.into();
+    }
+
+    /// Requires that no key of the range was written after this revision. Deletions are not detected.
+    pub fn require_unchanged_since(&mut self, (from, to): (Vec<u8>, Vec<u8>), revision: i64) {
+        self.compare(from, CompareResult::Less, TargetUnion::ModRevision(revision + 1)).range_end = to.into();
     }
 
     pub fn put(&mut self, key: impl Into<Bytes>, value: &impl Message, lease: i64) {
@@ -103,9 +114,12 @@ impl Step {
         self.success.push(RequestOp { request: Some(Request::RequestPut(put)) });
     }
 
-    /// Overwrites an existing key and keeps its lease.
     pub fn rewrite(&mut self, key: Vec<u8>, value: &impl Message) {
-        let value = Bytes::from(value.encode_to_vec());
+        self.rewrite_bytes(key, value.encode_to_vec().into());
+    }
+
+    /// Overwrites an existing key and keeps its lease.
+    pub fn rewrite_bytes(&mut self, key: impl Into<Bytes>, value: Bytes) {
         let put = PutRequest { key: key.into(), value, ignore_lease: true, ..PutRequest::default() };
         self.success.push(RequestOp { request: Some(Request::RequestPut(put)) });
     }
@@ -129,8 +143,26 @@ impl Step {
     }
 
     pub fn delete(&mut self, key: impl Into<Bytes>) {
-        let delete = DeleteRangeRequest { key: key.into(), ..DeleteRangeRequest::default() };
+        self.delete_range((key, Vec::new()));
+    }
+
+    pub fn delete_range(&mut self, (from, to): (impl Into<Bytes>, Vec<u8>)) {
+        let delete = DeleteRangeRequest { key: from.into(), range_end: to.into(), prev_kv: false };
         self.success.push(RequestOp { request: Some(Request::RequestDeleteRange(delete)) });
+    }
+
+    /// Writes a key without a lease, or deletes it if `value` is `None`. Replaces an earlier change
+    /// of the key, because a transaction may change a key only once.
+    pub fn set(&mut self, key: Vec<u8>, value: Option<String>) {
+        self.success.retain(|op| match &op.request {
+            Some(Request::RequestPut(put)) => put.key != key,
+            Some(Request::RequestDeleteRange(delete)) => delete.key != key || !delete.range_end.is_empty(),
+            _ => true,
+        });
+        match value {
+            Some(value) => self.put_bytes(key, value.into(), NO_LEASE),
+            None => self.delete(key),
+        }
     }
 
     /// Returns the number of conditions or of changes, whichever is greater. The store limits both.
@@ -144,6 +176,11 @@ impl Step {
 
     /// Runs the transaction. A conflict or a lost response is an outcome, not an error.
     pub async fn run<P: Primitives>(self, primitives: &P) -> Result<TxnOutcome, Failure> {
+        txn_outcome(self.commit(primitives).await)
+    }
+
+    /// Runs the transaction. Returns its revision, or `None` after a conflict.
+    pub async fn commit<P: Primitives>(self, primitives: &P) -> Result<Option<i64>, Failure> {
         // A step planned from reads at different revisions may both put and delete one key. The
         // store would reject that as invalid before checking the conditions, so report a conflict
         // here.
@@ -152,21 +189,15 @@ impl Step {
             _ => false,
         };
         if self.success.iter().any(contradicts) {
-            return Ok(TxnOutcome::Conflict);
+            return Ok(None);
         }
 
-        txn_outcome(primitives.txn(self.into_txn()).await)
+        primitives.txn(self.into_txn()).await.map(commit_revision)
     }
 
     /// Runs the transaction, allowing the store to delay it briefly so that it shares an fsync.
     pub async fn run_deferrable<P: Primitives>(self, primitives: &P) -> Result<TxnOutcome, Failure> {
-        txn_outcome(primitives.txn_deferrable(self.into_txn()).await)
-    }
-
-    /// Adds the conditions and changes to another transaction.
-    pub fn append_to(self, txn: &mut TxnRequest) {
-        txn.compare.extend(self.compare);
-        txn.success.extend(self.success);
+        txn_outcome(primitives.txn_deferrable(self.into_txn()).await.map(commit_revision))
     }
 
     pub fn into_txn(self) -> TxnRequest {
@@ -177,23 +208,46 @@ impl Step {
         self.success.iter().any(|op| matches!(&op.request, Some(Request::RequestPut(put)) if put.key == key))
     }
 
-    fn compare(&mut self, key: impl Into<Bytes>, target: CompareTarget, operand: TargetUnion) {
+    fn compare(
+        &mut self,
+        key: impl Into<Bytes>,
+        result: CompareResult,
+        operand: TargetUnion,
+    ) -> &mut Compare {
+        let target = match operand {
+            TargetUnion::Version(_) => CompareTarget::Version,
+            TargetUnion::CreateRevision(_) => CompareTarget::Create,
+            TargetUnion::ModRevision(_) => CompareTarget::Mod,
+            TargetUnion::Value(_) => CompareTarget::Value,
+            TargetUnion::Lease(_) => CompareTarget::Lease,
+        };
+        let index = self.compare.len();
         self.compare.push(Compare {
-            result: CompareResult::Equal.into(),
+            result: result.into(),
             target: target.into(),
             key: key.into(),
+            range_end: Bytes::new(),
             target_union: Some(operand),
-            ..Compare::default()
         });
+        &mut self.compare[index]
     }
 }
 
-fn txn_outcome(result: Result<TxnResponse, Failure>) -> Result<TxnOutcome, Failure> {
+/// Runs a transaction, and once more if the response was lost. It must be harmless to repeat.
+pub async fn txn_with_retry(primitives: &impl Primitives, txn: TxnRequest) -> Result<TxnResponse, Failure> {
+    match primitives.txn(txn.clone()).await {
+        Err(Failure::Unknown(_)) => primitives.txn(txn).await,
+        result => result,
+    }
+}
+
+fn commit_revision(response: TxnResponse) -> Option<i64> {
+    response.succeeded.then(|| response.header.map_or(0, |header| header.revision))
+}
+
+fn txn_outcome(result: Result<Option<i64>, Failure>) -> Result<TxnOutcome, Failure> {
     match result {
-        Ok(response) if response.succeeded => {
-            Ok(TxnOutcome::Committed(response.header.map_or(0, |header| header.revision)))
-        }
-        Ok(_) => Ok(TxnOutcome::Conflict),
+        Ok(revision) => Ok(revision.map_or(TxnOutcome::Conflict, TxnOutcome::Committed)),
         Err(Failure::Unknown(_)) => Ok(TxnOutcome::Unknown),
         Err(failure) => Err(failure),
     }

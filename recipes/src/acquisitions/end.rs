@@ -67,7 +67,7 @@ async fn remove_marks<P: LeaseKeys>(
     for batch in marks.chunks(MARKS_PER_TXN) {
         let mut step = Step::default();
         batch.iter().for_each(|mark| step.delete(mark.key.clone()));
-        primitives.txn(step.into_txn()).await?;
+        step.commit(primitives).await?;
     }
     Ok(())
 }

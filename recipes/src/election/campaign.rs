@@ -13,12 +13,13 @@ use tenure_proto::tenure::v1::campaign_event::{Elected, Ended, Event, HandoverEn
 use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::{CampaignRequest, Candidate, ElectionTerm, Handover};
 
+use super::Elections;
 use super::candidacy::{Enqueued, IfDeposed};
 use super::keys::{KeyRole, Keys};
 use super::state::{self, Candidates, State};
-use super::{Elections, ops};
 use crate::guard;
 use crate::primitives::{Change, Changes, Failure, Primitives};
+use crate::reads::range_request;
 use crate::refusal::Error;
 
 /// Number of recorded terms to search for the candidate's own one after events were compacted.
@@ -233,7 +234,7 @@ impl<P: Primitives> Elections<P> {
         let range = RangeRequest {
             min_mod_revision: tracker.since_revision,
             limit: TERMS_SEARCHED,
-            ..ops::get_range(keys.past_terms())
+            ..range_request(keys.past_terms())
         };
 
         let response = self.primitives.range(range).await?;

@@ -1,7 +1,6 @@
 //! The calls of a candidate: entering the election, updating its data and withdrawing.
 
 use prost::Message;
-use tenure_proto::etcdserverpb::TxnRequest;
 use tenure_proto::tenure::v1::stand_response::Outcome as StandOutcome;
 use tenure_proto::tenure::v1::update_candidate_response::Outcome as UpdateOutcome;
 use tenure_proto::tenure::v1::withdraw_response::Outcome as WithdrawOutcome;
@@ -13,7 +12,7 @@ use tenure_proto::tenure::v1::{
 use super::keys::Keys;
 use super::state::{Candidates, State};
 use super::validate::{self, CANDIDATES_MAX};
-use super::{Attempts, Elections, header, ops};
+use super::{Attempts, Elections, header};
 use crate::attempt::Attempt;
 use crate::guard;
 use crate::primitives::{Failure, NO_LEASE, Primitives};
@@ -98,9 +97,8 @@ impl<P: Primitives> Elections<P> {
             check_may_enter(keys, &state, request)?;
             self.primitives.check_space(request.encoded_len()).await?;
 
-            let mut txn = create_candidate_txn(keys, &state, request);
-            step.append_to(&mut txn);
-            let result = self.commit(txn).await;
+            create_candidate(&mut step, keys, &state, request);
+            let result = self.commit(step).await;
             // The missing lease is the candidate's session, so a retry cannot succeed.
             if matches!(result, Err(Failure::LeaseUnknown)) {
                 return Err(Refusal::session_gone(session).into());
@@ -183,12 +181,10 @@ impl<P: Primitives> Elections<P> {
 
             let key = keys.candidate(id, session);
             let candidate = apply_update(&current.value, request, &state);
-            let txn = TxnRequest {
-                compare: vec![ops::modified_at(key.clone(), current.mod_revision)],
-                success: vec![ops::put(key, &candidate, session)],
-                failure: Vec::new(),
-            };
-            let result = self.commit(txn).await;
+            let mut step = Step::default();
+            step.require_unchanged(key.clone(), current.mod_revision);
+            step.put(key, &candidate, session);
+            let result = self.commit(step).await;
             if let Attempt::Done(revision) = attempts.record(&keys, result)? {
                 self.run_due_transitions(&keys).await?;
                 return respond(UpdateOutcome::Updated, revision);
@@ -239,8 +235,7 @@ impl<P: Primitives> Elections<P> {
                 return respond(outcome, state.revision);
             };
 
-            let txn = self.delete_candidate_txn(&keys, &state.candidates[index].value);
-            let result = self.commit(txn).await;
+            let result = self.commit(self.delete_candidate(&keys, &state.candidates[index].value)).await;
             if let Attempt::Done(revision) = attempts.record(&keys, result)? {
                 self.run_due_transitions(&keys).await?;
                 return respond(WithdrawOutcome::Withdrawn, revision);
@@ -250,7 +245,7 @@ impl<P: Primitives> Elections<P> {
 
     /// Builds the transaction that deletes a waiting candidate's key, unless the key has been
     /// deleted or recreated since it was read. Notifies the session of a tracked candidate.
-    fn delete_candidate_txn(&self, keys: &Keys, candidate: &Candidate) -> TxnRequest {
+    fn delete_candidate(&self, keys: &Keys, candidate: &Candidate) -> Step {
         let key = keys.candidate(&candidate.id, candidate.session_id);
         let mut step = Step::default();
         step.require_created(key.clone(), candidate.since_revision);
@@ -260,7 +255,7 @@ impl<P: Primitives> Elections<P> {
         if is_tracked {
             tracking::notify(&mut step, &self.root, candidate.session_id);
         }
-        step.into_txn()
+        step
     }
 }
 
@@ -307,10 +302,10 @@ fn check_may_enter(keys: &Keys, state: &State, request: &CampaignRequest) -> Res
     Ok(())
 }
 
-/// Builds the transaction that creates the candidate's key, provided that the candidate is neither
+/// Makes `step` create the candidate's key, provided that the candidate is neither
 /// waiting nor leading. Also stores the default policy if there is none, because elections are
 /// listed by their policy keys. Deletes the record of this candidate's earlier deposition.
-fn create_candidate_txn(keys: &Keys, state: &State, request: &CampaignRequest) -> TxnRequest {
+fn create_candidate(step: &mut Step, keys: &Keys, state: &State, request: &CampaignRequest) {
     debug_assert!(state.candidate(&request.candidate_id, request.session_id).is_none());
     let candidate = Candidate {
         id: request.candidate_id.clone(),
@@ -331,28 +326,23 @@ fn create_candidate_txn(keys: &Keys, state: &State, request: &CampaignRequest) -
 
     let key = keys.candidate(&candidate.id, candidate.session_id);
     let term_revision = state.last.as_ref().map_or(0, |last| last.mod_revision);
-    let mut txn = TxnRequest {
-        compare: vec![ops::created_at(key.clone(), 0), ops::modified_at(keys.latest_term(), term_revision)],
-        success: vec![
-            ops::put(key, &candidate, candidate.session_id),
-            ops::delete(keys.deposed(&candidate.id, candidate.session_id)),
-        ],
-        failure: Vec::new(),
-    };
+    step.require_absent(key.clone());
+    step.require_unchanged(keys.latest_term(), term_revision);
+    step.put(key, &candidate, candidate.session_id);
+    step.delete(keys.deposed(&candidate.id, candidate.session_id));
 
     // Each candidate enters in a revision of its own, so concurrent ones cannot have filled the
     // election unless one of them has entered this late.
     let room = CANDIDATES_MAX.saturating_sub(state.candidates.len()) as i64;
-    txn.compare.push(ops::created_before(keys.candidates(), state.revision + room));
+    step.require_created_before(keys.candidates(), state.revision + room);
 
     // The policy's key lists the election, which may have been deleted since the read.
     if state.policy.is_stored() {
-        txn.compare.push(ops::exists(keys.policy()));
+        step.require_present(keys.policy());
     } else {
-        txn.compare.push(ops::created_at(keys.policy(), 0));
-        txn.success.push(ops::put(keys.policy(), &state.policy.to_message(), NO_LEASE));
+        step.require_absent(keys.policy());
+        step.put(keys.policy(), &state.policy.to_message(), NO_LEASE);
     }
-    txn
 }
 
 /// Returns the candidate with the fields that the request sets.

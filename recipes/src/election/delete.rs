@@ -1,14 +1,14 @@
 //! Deletes an election at an operator's request. Nothing else does, because its epochs restart.
 
-use tenure_proto::etcdserverpb::TxnRequest;
 use tenure_proto::tenure::v1::{DeleteElectionRequest, DeleteElectionResponse};
 
 use super::keys::{Keys, Timer};
 use super::state::State;
-use super::{Attempts, Elections, header, ops, validate};
+use super::{Attempts, Elections, header, validate};
 use crate::attempt::Attempt;
 use crate::primitives::Primitives;
 use crate::refusal::Error;
+use crate::step::Step;
 
 impl<P: Primitives> Elections<P> {
     /// Deletes an election's policy and history, unless it is in use. Safe to repeat.
@@ -41,13 +41,13 @@ fn is_in_use(state: &State) -> bool {
 
 /// Builds the deletion of an election that is unchanged since `revision`. The notices for deposed
 /// leaders stay, and end with their sessions.
-fn deletion(keys: &Keys, revision: i64) -> TxnRequest {
-    let ranges = [keys.terms(), keys.transfers(), keys.timers()].map(ops::delete_range);
-    let single_keys = [keys.policy(), keys.settling()].map(ops::delete);
-
-    TxnRequest {
-        compare: vec![ops::unchanged_since(keys.all(), revision)],
-        success: ranges.into_iter().chain(single_keys).collect(),
-        failure: Vec::new(),
+fn deletion(keys: &Keys, revision: i64) -> Step {
+    let mut step = Step::default();
+    step.require_unchanged_since(keys.all(), revision);
+    for range in [keys.terms(), keys.transfers(), keys.timers()] {
+        step.delete_range(range);
     }
+    step.delete(keys.policy());
+    step.delete(keys.settling());
+    step
 }

@@ -12,9 +12,11 @@ use tenure_proto::tenure::v1::{
 use super::keys::{Keys, Timer};
 use super::state::{self, Candidates, State};
 use super::validate;
-use super::{Elections, header, ops};
+use super::{Elections, header};
 use crate::guard;
+use crate::key::key_after;
 use crate::primitives::{Failure, Primitives};
+use crate::reads::{Freshness, Reads, range_request};
 use crate::refusal::Error;
 
 /// Maximum number of elections per page. Each takes three ranges of one transaction.
@@ -99,21 +101,17 @@ impl<P: Primitives> Elections<P> {
         limit: i64,
         revision: i64,
     ) -> Result<(Vec<ElectionTerm>, bool), Failure> {
-        let range = |from, to| RangeRequest {
-            revision,
-            ..ops::get_range((keys.past_term(from), keys.past_term(to)))
-        };
+        let terms = |from, to| (keys.past_term(from), keys.past_term(to));
         let start = (end - limit).max(0);
-        let older = RangeRequest { count_only: true, ..range(0, start) };
-        let mut ranges =
-            ops::range_responses(self.primitives.txn(ops::read([range(start, end), older])).await?);
-        let mut kvs = ranges.next().unwrap_or_default().kvs;
-        let mut has_older = ranges.next().is_some_and(|older| older.count > 0);
+        let reads = Reads::default().full_range(terms(start, end)).count(terms(0, start)).at(revision);
+        let mut found = reads.run(&self.primitives, Freshness::Linearizable).await?;
+        let mut kvs = found.take();
+        let mut has_older = found.counts.last().is_some_and(|older| *older > 0);
 
         // Epochs are consecutive, unless an operator has skipped some.
         let limit = usize::try_from(limit).unwrap_or(0);
         if has_older && kvs.len() < limit {
-            kvs = self.primitives.range(range(0, end)).await?.kvs;
+            kvs = self.primitives.range(RangeRequest { revision, ..range_request(terms(0, end)) }).await?.kvs;
             has_older = kvs.len() > limit;
         }
 
@@ -132,14 +130,11 @@ impl<P: Primitives> Elections<P> {
         let (first, to) = self.root.below(&["elections"]);
         let mut from = first.max(self.root.key(&["elections", &request.prefix]));
         if !request.after.is_empty() {
-            // Appending a zero byte gives the next possible key.
-            let mut after_key = self.root.key(&["elections", &request.after]);
-            after_key.push(0);
-            from = from.max(after_key);
+            from = from.max(key_after(&self.root.key(&["elections", &request.after])));
         }
 
         // One extra key shows whether there is another page.
-        let range = RangeRequest { limit: limit + 1, keys_only: true, ..ops::get_range((from, to)) };
+        let range = RangeRequest { limit: limit + 1, keys_only: true, ..range_request((from, to)) };
         let response = self.primitives.range(range).await?;
         let revision = response.header.map_or(0, |header| header.revision);
 
@@ -164,23 +159,20 @@ impl<P: Primitives> Elections<P> {
             return Ok(Vec::new());
         }
 
-        let ranges = names.iter().flat_map(|name| {
+        let add = |reads: Reads, name: &String| {
             let keys = self.keys(name);
-            let candidate_count = RangeRequest { count_only: true, ..ops::get_range(keys.candidates()) };
-            [ops::get_key(keys.latest_term()), ops::get_range(keys.leaders()), candidate_count]
-                .map(|range| RangeRequest { revision, ..range })
-        });
-        let response = self.primitives.txn(ops::read(ranges)).await?;
+            reads.key(keys.latest_term()).count(keys.leaders()).count(keys.candidates())
+        };
+        let reads = names.iter().fold(Reads::default(), add).at(revision);
+        let found = reads.run(&self.primitives, Freshness::Linearizable).await?;
 
-        let mut ranges = ops::range_responses(response);
+        // Each election has the three results above.
         let mut elections = Vec::with_capacity(names.len());
-        for name in names {
-            // The results have the order of the three ranges above.
-            let latest = ranges.next().unwrap_or_default();
-            let leaders = ranges.next().unwrap_or_default();
-            let candidates = ranges.next().unwrap_or_default().count;
-            let term = latest.kvs.first().map(state::decode_term).transpose()?.map(|term| term.value);
-            elections.push(Election { name, vacant: leaders.kvs.is_empty(), term, candidates });
+        for ((name, ranges), counts) in
+            names.into_iter().zip(found.ranges.chunks(3)).zip(found.counts.chunks(3))
+        {
+            let term = ranges[0].first().map(state::decode_term).transpose()?.map(|term| term.value);
+            elections.push(Election { name, vacant: counts[1] == 0, term, candidates: counts[2] as i64 });
         }
         Ok(elections)
     }

@@ -9,12 +9,14 @@ use tenure_proto::tenure::v1::election_event::{Event, Gap, Proclaimed, Vacant};
 use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::{ElectionObserveRequest, ElectionTerm};
 
+use super::Elections;
 use super::campaign::changed_keys;
 use super::keys::{KeyRole, Keys};
 use super::state;
 use super::validate;
-use super::{Elections, ops};
+use crate::pager::Pager;
 use crate::primitives::{Change, Changes, Failure, Primitives};
+use crate::reads::{Freshness, Reads, range_request};
 use crate::refusal::Error;
 
 /// Number of past terms to read at once.
@@ -95,13 +97,11 @@ impl<P: Primitives> Observation<P> {
     async fn catch_up(&mut self) -> Result<(), Failure> {
         let primitives = &self.elections.primitives;
         loop {
-            let txn = ops::read([ops::get_key(self.keys.latest_term()), ops::get_range(self.keys.leaders())]);
-            let response = primitives.txn(txn).await?;
-            let revision = ops::revision(&response);
-            let mut ranges = ops::range_responses(response);
-            let latest_range = ranges.next().unwrap_or_default();
-            let latest = latest_range.kvs.first().map(state::decode_term).transpose()?.map(|term| term.value);
-            let has_leader = ranges.next().is_some_and(|leaders| !leaders.kvs.is_empty());
+            let reads = Reads::default().key(self.keys.latest_term()).full_range(self.keys.leaders());
+            let mut found = reads.run(primitives, Freshness::Linearizable).await?;
+            let revision = found.revision;
+            let latest = found.take().first().map(state::decode_term).transpose()?.map(|term| term.value);
+            let has_leader = !found.take().is_empty();
 
             let from_epoch = self.tracker.next_epoch(latest.as_ref());
             let past = match self.read_past_terms(from_epoch, revision).await {
@@ -123,21 +123,15 @@ impl<P: Primitives> Observation<P> {
     async fn read_past_terms(&self, from_epoch: i64, revision: i64) -> Result<Vec<ElectionTerm>, Failure> {
         let mut terms = Vec::new();
         let (_, to) = self.keys.past_terms();
-        let mut from = self.keys.past_term(from_epoch.max(0));
+        let all = range_request((self.keys.past_term(from_epoch.max(0)), to));
 
-        loop {
-            let range =
-                RangeRequest { revision, limit: TERMS_PER_READ, ..ops::get_range((from, to.clone())) };
-            let page = self.elections.primitives.range(range).await?;
-            for kv in &page.kvs {
+        let mut pager = Pager::new(RangeRequest { revision, limit: TERMS_PER_READ, ..all });
+        while let Some(page) = pager.next(&self.elections.primitives).await? {
+            for kv in &page {
                 terms.push(state::decode_past_term(kv)?);
             }
-
-            let Some(last) = page.kvs.last().filter(|_| page.more) else { return Ok(terms) };
-            // The next page starts directly after the last key.
-            from = last.key.to_vec();
-            from.push(0);
         }
+        Ok(terms)
     }
 }
 

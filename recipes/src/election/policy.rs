@@ -3,17 +3,17 @@
 use std::collections::BTreeSet;
 
 use prost::Message;
-use tenure_proto::etcdserverpb::TxnRequest;
 use tenure_proto::tenure::v1::election_policy::{Preemption, Replicas};
 use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::{ElectionPolicy, ElectionPolicyRequest, ElectionPolicyResponse, ElectionTerm};
 
 use super::keys::Keys;
 use super::state::{Candidates, State};
-use super::{Attempts, Elections, header, ops, validate};
+use super::{Attempts, Elections, header, validate};
 use crate::attempt::Attempt;
 use crate::primitives::{NO_LEASE, Primitives};
 use crate::refusal::{Error, Reason, Refusal};
+use crate::step::Step;
 
 impl<P: Primitives> Elections<P> {
     /// Returns the effective policy, after replacing it if the request has a new one.
@@ -67,16 +67,14 @@ impl<P: Primitives> Elections<P> {
 
             let stored = completed(policy, &state)?;
             validate::quorum_of_replicas(&stored)?;
-            let mut txn = TxnRequest {
-                compare: vec![ops::modified_at(keys.policy(), state.policy.mod_revision)],
-                success: vec![ops::put(keys.policy(), &stored, NO_LEASE)],
-                failure: Vec::new(),
-            };
+            let mut step = Step::default();
+            step.require_unchanged(keys.policy(), state.policy.mod_revision);
+            step.put(keys.policy(), &stored, NO_LEASE);
             if policy.after_epoch > state.epoch() {
-                skip_epochs(keys, &state, policy.after_epoch, &mut txn)?;
+                skip_epochs(keys, &state, policy.after_epoch, &mut step)?;
             }
 
-            if let Attempt::Done(_) = attempts.record(keys, self.commit(txn).await)? {
+            if let Attempt::Done(_) = attempts.record(keys, self.commit(step).await)? {
                 return Ok(());
             }
         }
@@ -111,9 +109,9 @@ fn check_list_change(policy: &ElectionPolicy, state: &State) -> Result<(), Refus
     Err(Refusal::new(Reason::Invalid, text))
 }
 
-/// Makes `txn` replace the latest term with an ended one that has `epoch` and no leader. The history lacks
+/// Makes `step` replace the latest term with an ended one that has `epoch` and no leader. The history lacks
 /// it, so observers see a gap.
-fn skip_epochs(keys: &Keys, state: &State, epoch: i64, txn: &mut TxnRequest) -> Result<(), Refusal> {
+fn skip_epochs(keys: &Keys, state: &State, epoch: i64, step: &mut Step) -> Result<(), Refusal> {
     if !state.is_free() {
         let text = format!(
             "cannot skip to epoch {epoch} while the leader of epoch {} may work; stop it first",
@@ -131,8 +129,8 @@ fn skip_epochs(keys: &Keys, state: &State, epoch: i64, txn: &mut TxnRequest) -> 
         ..ElectionTerm::default()
     };
     let term_revision = state.last.as_ref().map_or(0, |last| last.mod_revision);
-    txn.compare.push(ops::modified_at(keys.latest_term(), term_revision));
-    txn.success.push(ops::put(keys.latest_term(), &term, NO_LEASE));
+    step.require_unchanged(keys.latest_term(), term_revision);
+    step.put(keys.latest_term(), &term, NO_LEASE);
     Ok(())
 }
 

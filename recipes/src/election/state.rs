@@ -4,7 +4,7 @@
 use std::cmp::Reverse;
 
 use prost::Message;
-use tenure_proto::etcdserverpb::{TxnRequest, TxnResponse};
+use tenure_proto::etcdserverpb::TxnRequest;
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::election_policy::{Preemption, Replicas};
 use tenure_proto::tenure::v1::election_term::End;
@@ -14,10 +14,11 @@ use tenure_proto::tenure::v1::{
 
 use super::eligibility::Eligibility;
 use super::keys::{KeyRole, Keys, Timer};
-use super::ops;
 use super::quorum::Reports;
 use crate::planted::{self, Bug};
 use crate::primitives::Failure;
+use crate::reads::{ReadResults, Reads};
+use crate::step::Step;
 
 /// Default number of terms on record.
 pub(super) const HISTORY_TERMS: i64 = 1_000;
@@ -106,40 +107,39 @@ pub(super) struct Policy {
 impl State {
     /// Returns the transaction that reads the state.
     pub(super) fn read_txn(keys: &Keys, candidates: Candidates<'_>) -> TxnRequest {
-        let candidates = match candidates {
-            Candidates::All => Some(ops::get_range(keys.candidates())),
-            Candidates::One(id, session) => Some(ops::get_key(keys.candidate(id, session))),
-            Candidates::None => None,
+        let reads = || {
+            Reads::default()
+                .keys([keys.policy(), keys.latest_term(), keys.handover(), keys.settling()])
+                .full_range(keys.leaders())
+                .full_range(keys.timers())
+                .full_range(keys.transfers())
+        };
+
+        let mut txn = TxnRequest::default();
+        let success = match candidates {
+            Candidates::All => reads().full_range(keys.candidates()),
+            Candidates::One(id, session) => reads().key(keys.candidate(id, session)),
+            Candidates::None => reads(),
             Candidates::IfVacant => {
                 // A leader key is deleted before or with the end of its term, so only the latest
                 // term can have one.
-                return TxnRequest {
-                    compare: vec![ops::is_empty(keys.leaders())],
-                    success: State::read_txn(keys, Candidates::All).success,
-                    failure: State::read_txn(keys, Candidates::None).success,
-                };
+                let (from, to) = keys.leaders();
+                let mut step = Step::default();
+                step.require_empty(from, to);
+                txn = TxnRequest { failure: reads().into_operations(), ..step.into_txn() };
+                reads().full_range(keys.candidates())
             }
         };
-
-        let others = [
-            ops::get_key(keys.policy()),
-            ops::get_key(keys.latest_term()),
-            ops::get_range(keys.leaders()),
-            ops::get_range(keys.timers()),
-            ops::get_key(keys.handover()),
-            ops::get_key(keys.settling()),
-            ops::get_range(keys.transfers()),
-        ];
-        ops::read(others.into_iter().chain(candidates))
+        TxnRequest { success: success.into_operations(), ..txn }
     }
 
     /// Decodes the response to [`State::read_txn`].
-    pub(super) fn from_response(keys: &Keys, response: TxnResponse) -> Result<State, Failure> {
-        let mut state = State { revision: ops::revision(&response), ..State::default() };
+    pub(super) fn from_results(keys: &Keys, found: ReadResults) -> Result<State, Failure> {
+        let mut state = State { revision: found.revision, ..State::default() };
         let mut policy = None;
         let mut leader_epoch = None;
 
-        for kv in ops::range_responses(response).flat_map(|range| range.kvs) {
+        for kv in found.into_kvs() {
             if kv.key == keys.policy() {
                 policy = Some(decode_stored(&kv)?);
                 continue;

@@ -1,7 +1,7 @@
 //! Operations on a term by its token: the leader publishes a value or resigns, an operator deposes.
 //! They have no effect if the term has ended, and say so.
 
-use tenure_proto::etcdserverpb::{RangeRequest, TxnRequest};
+use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_proto::tenure::v1::depose_response::Outcome as DeposeOutcome;
 use tenure_proto::tenure::v1::election_proclaim_response::Outcome as ProclaimOutcome;
 use tenure_proto::tenure::v1::election_resign_response::Outcome as ResignOutcome;
@@ -16,11 +16,13 @@ use super::keys::{Keys, Timer};
 use super::rules::{self, Departure};
 use super::state::{Candidates, State};
 use super::validate;
-use super::{Attempts, Decision, Elections, header, ops, state};
+use super::{Attempts, Decision, Elections, header, state};
 use crate::attempt::Attempt;
 use crate::check;
 use crate::primitives::{Failure, NO_LEASE, Primitives};
+use crate::reads::{range_request, read_keys};
 use crate::refusal::Error;
+use crate::step::Step;
 use crate::tracking::revocation;
 
 impl<P: Primitives> Elections<P> {
@@ -54,7 +56,7 @@ impl<P: Primitives> Elections<P> {
             }
 
             let updated = ElectionTerm { value: request.value.clone(), seq: request.seq, ..term.clone() };
-            let result = self.commit(update_term_txn(&keys, &state, &updated)).await;
+            let result = self.commit(update_term(&keys, &state, &updated)).await;
             if let Attempt::Done(revision) = attempts.record(&keys, result)? {
                 return respond(ProclaimOutcome::Proclaimed, revision);
             }
@@ -79,7 +81,7 @@ impl<P: Primitives> Elections<P> {
                 Some(term) => {
                     let updated =
                         ElectionTerm { stopping: true, stopping_unix_ms: state.unix_ms, ..term.clone() };
-                    attempts.record(&keys, self.commit(update_term_txn(&keys, &state, &updated)).await)?;
+                    attempts.record(&keys, self.commit(update_term(&keys, &state, &updated)).await)?;
                     continue;
                 }
             };
@@ -138,8 +140,8 @@ impl<P: Primitives> Elections<P> {
         let Decision { revision, committed, next, .. } = self.decide(&keys, rule).await?;
 
         // The leader may still block its successor. The response says for how long.
-        let barrier = self.primitives.range(ops::get_key(keys.timer(Timer::Revocation))).await?.kvs;
-        let max_wait_s = revocation::max_wait_s(&self.primitives, &barrier).await?;
+        let (_, [barrier]) = read_keys(&self.primitives, [&keys.timer(Timer::Revocation)]).await?;
+        let max_wait_s = revocation::max_wait_s(&self.primitives, barrier.as_slice()).await?;
         if committed {
             let outcome = DeposeOutcome::Deposed.into();
             return Ok(DeposeResponse { header: header(revision), outcome, next, max_wait_s });
@@ -161,14 +163,8 @@ impl<P: Primitives> Elections<P> {
     async fn find_ended_term(&self, keys: &Keys, token: i64) -> Result<(Option<ElectionTerm>, i64), Failure> {
         // Terms do not overlap, so the wanted term is the first one that ended after revision
         // `token`.
-        let (from, to) = keys.past_terms();
-        let range = RangeRequest {
-            key: from.into(),
-            range_end: to.into(),
-            min_mod_revision: token.saturating_add(1),
-            limit: 1,
-            ..RangeRequest::default()
-        };
+        let all = range_request(keys.past_terms());
+        let range = RangeRequest { min_mod_revision: token.saturating_add(1), limit: 1, ..all };
         let response = self.primitives.range(range).await?;
 
         let revision = response.header.map_or(0, |header| header.revision);
@@ -178,14 +174,11 @@ impl<P: Primitives> Elections<P> {
 }
 
 /// Builds the transaction that replaces the record of the running term of `state`.
-fn update_term_txn(keys: &Keys, state: &State, term: &ElectionTerm) -> TxnRequest {
+fn update_term(keys: &Keys, state: &State, term: &ElectionTerm) -> Step {
     let term_revision = state.last.as_ref().map_or(0, |last| last.mod_revision);
-    TxnRequest {
-        compare: vec![
-            ops::modified_at(keys.latest_term(), term_revision),
-            ops::created_at(keys.leader(term.epoch), term.token),
-        ],
-        success: vec![ops::put(keys.latest_term(), term, NO_LEASE)],
-        failure: Vec::new(),
-    }
+    let mut step = Step::default();
+    step.require_unchanged(keys.latest_term(), term_revision);
+    step.require_created(keys.leader(term.epoch), term.token);
+    step.put(keys.latest_term(), term, NO_LEASE);
+    step
 }

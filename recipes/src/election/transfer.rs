@@ -3,7 +3,6 @@
 
 use std::collections::VecDeque;
 
-use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_proto::tenure::v1::transfer_event::{Phase, Reason};
 use tenure_proto::tenure::v1::{EndedTransfer, Handover, TransferEvent, TransferRequest};
 
@@ -12,8 +11,9 @@ use super::keys::{KeyRole, Keys};
 use super::rules::{self, TransferStatus, Verdict};
 use super::state;
 use super::validate;
-use super::{Elections, header, ops};
+use super::{Elections, header};
 use crate::primitives::{Change, Changes, Failure, Primitives};
+use crate::reads::read_keys;
 use crate::refusal::Error;
 
 /// A switchover being followed. Dropping it does not end the switchover.
@@ -179,10 +179,9 @@ impl<P: Primitives> TransferProgress<P> {
     /// Returns the outcome of a switchover that had already ended.
     async fn read_outcome(&self, ended: EndedTransfer) -> Result<TransferEvent, Failure> {
         // The outcome was written in the revision that started the target's term.
-        let range =
-            RangeRequest { keys_only: true, ..ops::get_key(self.keys.transfer(&self.request.transfer_id)) };
-        let response = self.elections.primitives.range(range).await?;
-        let token = response.kvs.first().map_or(0, |kv| kv.mod_revision);
+        let key = self.keys.transfer(&self.request.transfer_id);
+        let (_, [record]) = read_keys(&self.elections.primitives, [&key]).await?;
+        let token = record.map_or(0, |kv| kv.mod_revision);
         Ok(outcome_event(ended, token, self.revision))
     }
 

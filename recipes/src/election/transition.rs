@@ -2,7 +2,6 @@
 //! terms are made here, so that every revision has at most one leader and every end is recorded in
 //! the revision that decides it.
 
-use tenure_proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
 use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::transfer_event::{Phase, Reason};
 use tenure_proto::tenure::v1::{
@@ -10,8 +9,8 @@ use tenure_proto::tenure::v1::{
 };
 
 use super::keys::{Keys, Timer};
+use super::stability;
 use super::state::{State, StoredValue};
-use super::{ops, stability};
 use crate::planted::{self, Bug};
 use crate::primitives::NO_LEASE;
 use crate::step::Step;
@@ -116,122 +115,116 @@ impl Transition {
     /// Builds the transaction that performs the transition. `leases` has one lease id per entry of
     /// `self.timers`. With `strict_order`, electing the best candidate fails if any candidate was
     /// written after `state` was read.
-    pub(super) fn txn(&self, keys: &Keys, state: &State, leases: &[i64], strict_order: bool) -> TxnRequest {
+    pub(super) fn step(&self, keys: &Keys, state: &State, leases: &[i64], strict_order: bool) -> Step {
         debug_assert!(self.start.is_none() || self.end.is_some() || !state.has_leader, "at most one leader");
         debug_assert!(self.end.is_some() || (!self.stand_again && self.revocation.is_none()));
         debug_assert!(self.start.iter().all(|start| state.policy.is_eligible(&start.candidate.value)));
-        let mut success = Vec::new();
-        self.end_term(keys, state, &mut success);
-        self.start_term(keys, state, &mut success);
-        self.switch_over(keys, state, &mut success);
-        self.update_timers(keys, state, leases, &mut success);
-
-        let mut txn =
-            TxnRequest { compare: self.compares(keys, state, strict_order), success, failure: Vec::new() };
-        self.tracking_step(keys, state).append_to(&mut txn);
-        txn
+        let mut step = Step::default();
+        self.require_state(keys, state, strict_order, &mut step);
+        self.end_term(keys, state, &mut step);
+        self.start_term(keys, state, &mut step);
+        self.switch_over(keys, state, &mut step);
+        self.update_timers(keys, state, leases, &mut step);
+        self.track(keys, state, &mut step);
+        step
     }
 
     /// Appends the operations that start and stop timers. A timer runs while its key exists.
     /// `leases` has one lease id per entry of `self.timers`.
-    fn update_timers(&self, keys: &Keys, state: &State, leases: &[i64], success: &mut Vec<RequestOp>) {
+    fn update_timers(&self, keys: &Keys, state: &State, leases: &[i64], step: &mut Step) {
         debug_assert_eq!(leases.len(), self.timers.len());
-        let put_epoch = |key: Vec<u8>, lease: i64| ops::put_text(key, &state.epoch().to_string(), lease);
+        let mut put_epoch =
+            |key: Vec<u8>, lease: i64| step.put_bytes(key, state.epoch().to_string().into(), lease);
 
         for ((timer, _), lease) in self.timers.iter().zip(leases) {
-            success.push(put_epoch(keys.timer(*timer), *lease));
+            put_epoch(keys.timer(*timer), *lease);
         }
         if self.settling {
-            success.push(put_epoch(keys.settling(), NO_LEASE));
+            put_epoch(keys.settling(), NO_LEASE);
         }
         // The length of an open timer is not known yet. Without a lease, it cannot expire.
         for timer in &self.open_timers {
-            success.push(put_epoch(keys.timer(*timer), NO_LEASE));
+            put_epoch(keys.timer(*timer), NO_LEASE);
         }
-        success.extend(self.stopped_timers.iter().map(|timer| ops::delete(keys.timer(*timer))));
+        self.stopped_timers.iter().for_each(|timer| step.delete(keys.timer(*timer)));
     }
 
-    /// Builds the operations for tracked acquisitions: notifies the sessions of the leader and the
+    /// Appends the operations for tracked acquisitions: notifies the sessions of the leader and the
     /// successor, and writes or deletes the leader's revocation record.
-    fn tracking_step(&self, keys: &Keys, state: &State) -> Step {
+    fn track(&self, keys: &Keys, state: &State, step: &mut Step) {
         let root = keys.root();
-        let mut step = Step::default();
 
         let elected = self.start.as_ref().map(|start| &start.candidate.value);
         let leading = state.last_leader().filter(|_| state.has_leader);
         let affected = elected.into_iter().chain(leading);
         for candidate in affected.filter(|candidate| candidate.acquisition_id != 0) {
-            tracking::notify(&mut step, root, candidate.session_id);
+            tracking::notify(step, root, candidate.session_id);
         }
 
         let Some(&Candidate { session_id: session, acquisition_id, .. }) = state.last_leader() else {
-            return step;
+            return;
         };
         if let Some(revocation) = self.revocation.clone() {
             let blocks = self.open_timers.contains(&Timer::Revocation);
             let barrier = if blocks { keys.timer(Timer::Revocation) } else { Vec::new() };
             let revocation = Some(Revocation { name: keys.name().to_owned(), ..revocation });
             let record = RevocationRecord { session, acquisition_id, revocation, barrier: barrier.into() };
-            revocation::begin(&mut step, root, &record, None);
+            revocation::begin(step, root, &record, None);
         }
         // A revocation's record is removed together with its barrier.
         if self.stopped_timers.contains(&Timer::Revocation) {
             step.delete(revocation::key(root, session, acquisition_id, keys.name(), None));
         }
-        step
     }
 
-    /// Builds the compares that fail the transaction if the relevant parts of `state` have changed.
+    /// Appends the compares that fail the transaction if the relevant parts of `state` have changed.
     /// Expired timers need no compare, because a timer restarts only with a new term or switchover.
-    fn compares(&self, keys: &Keys, state: &State, strict_order: bool) -> Vec<Compare> {
+    fn require_state(&self, keys: &Keys, state: &State, strict_order: bool, step: &mut Step) {
         let term_revision = state.last.as_ref().map_or(0, |last| last.mod_revision);
         let handover_revision = state.handover.as_ref().map_or(0, |handover| handover.mod_revision);
-        let mut compares = vec![
-            ops::modified_at(keys.latest_term(), term_revision),
-            ops::modified_at(keys.handover(), handover_revision),
-        ];
+        step.require_unchanged(keys.latest_term(), term_revision);
+        step.require_unchanged(keys.handover(), handover_revision);
 
         // A missing leader key needs no compare: creating one also writes the latest term.
         if let Some(term) = state.leading() {
-            compares.push(ops::created_at(keys.leader(term.epoch), term.token));
+            step.require_created(keys.leader(term.epoch), term.token);
         }
         if let Some(Start { candidate, by_order }) = &self.start {
             let Candidate { id, session_id, .. } = &candidate.value;
-            compares.push(ops::modified_at(keys.candidate(id, *session_id), candidate.mod_revision));
+            step.require_unchanged(keys.candidate(id, *session_id), candidate.mod_revision);
             // A quorum applies from the revision that sets it.
-            compares.push(ops::modified_at(keys.policy(), state.policy.mod_revision));
+            step.require_unchanged(keys.policy(), state.policy.mod_revision);
             if *by_order && strict_order {
-                compares.push(ops::unchanged_since(keys.candidates(), state.revision));
+                step.require_unchanged_since(keys.candidates(), state.revision);
             }
         }
 
         if self.settling {
             let settling_revision = state.settling.as_ref().map_or(0, |settling| settling.mod_revision);
-            compares.push(ops::modified_at(keys.settling(), settling_revision));
+            step.require_unchanged(keys.settling(), settling_revision);
         }
-        compares.extend(self.stopped_timers.iter().map(|timer| ops::exists(keys.timer(*timer))));
-        compares
+        self.stopped_timers.iter().for_each(|timer| step.require_present(keys.timer(*timer)));
     }
 
     /// Appends the operations that record the end of the latest term and remove its leader. With
     /// `stand_again`, the leader becomes a candidate again.
-    fn end_term(&self, keys: &Keys, state: &State, success: &mut Vec<RequestOp>) {
+    fn end_term(&self, keys: &Keys, state: &State, step: &mut Step) {
         let (Some(Ending { end, .. }), Some(record)) = (&self.end, self.latest_term(state)) else { return };
-        success.push(ops::put(keys.past_term(record.epoch), &record, NO_LEASE));
+        step.put(keys.past_term(record.epoch), &record, NO_LEASE);
 
         // Trim the history. The first epoch is 1, so there is nothing to delete before it.
         let oldest_kept = record.epoch + 1 - state.policy.history_terms;
         if oldest_kept > 1 {
-            success.push(ops::delete_range((keys.past_term(0), keys.past_term(oldest_kept))));
+            step.delete_range((keys.past_term(0), keys.past_term(oldest_kept)));
         }
 
         // If there is a successor, `start_term` writes this key, and a transaction may write a key
         // only once.
         if self.start.is_none() {
-            success.push(ops::put(keys.latest_term(), &record, NO_LEASE));
+            step.put(keys.latest_term(), &record, NO_LEASE);
         }
         if state.has_leader {
-            success.push(ops::delete(keys.leader(record.epoch)));
+            step.delete(keys.leader(record.epoch));
         }
 
         // An untracked leader learns of its deposition from this key.
@@ -239,7 +232,7 @@ impl Transition {
             && let Some(leader) = &record.leader
             && leader.acquisition_id == 0
         {
-            success.push(ops::put(keys.deposed(&leader.id, leader.session_id), &record, leader.session_id));
+            step.put(keys.deposed(&leader.id, leader.session_id), &record, leader.session_id);
         }
 
         // This is a new candidacy, so its update sequence and its place in the queue start afresh.
@@ -248,32 +241,26 @@ impl Transition {
         {
             let candidate =
                 Candidate { seq: 0, since_revision: 0, since_unix_ms: state.unix_ms, report: None, ..leader };
-            success.push(ops::put(
-                keys.candidate(&candidate.id, candidate.session_id),
-                &candidate,
-                candidate.session_id,
-            ));
+            step.put(keys.candidate(&candidate.id, candidate.session_id), &candidate, candidate.session_id);
         }
     }
 
     /// Appends the operations that turn the elected candidate into the leader.
-    fn start_term(&self, keys: &Keys, state: &State, success: &mut Vec<RequestOp>) {
+    fn start_term(&self, keys: &Keys, state: &State, step: &mut Step) {
         let Some(term) = self.next_term(state) else { return };
         let Some(leader) = &term.leader else { return };
-        success.push(ops::delete(keys.candidate(&leader.id, leader.session_id)));
-        success.push(ops::put(keys.leader(term.epoch), leader, leader.session_id));
-        success.push(ops::put(keys.latest_term(), &term, NO_LEASE));
+        step.delete(keys.candidate(&leader.id, leader.session_id));
+        step.put(keys.leader(term.epoch), leader, leader.session_id);
+        step.put(keys.latest_term(), &term, NO_LEASE);
     }
 
     /// Appends the operations that start a switchover or record its outcome.
-    fn switch_over(&self, keys: &Keys, state: &State, success: &mut Vec<RequestOp>) {
+    fn switch_over(&self, keys: &Keys, state: &State, step: &mut Step) {
         match (&self.handover, &state.handover) {
-            (Some(HandoverChange::Start(handover)), _) => {
-                success.push(ops::put(keys.handover(), handover, NO_LEASE))
-            }
+            (Some(HandoverChange::Start(handover)), _) => step.put(keys.handover(), handover, NO_LEASE),
             (Some(HandoverChange::End(phase, reason)), Some(handover)) => {
-                success.push(ops::delete(keys.handover()));
-                success.push(ops::delete(keys.timer(Timer::Deadline)));
+                step.delete(keys.handover());
+                step.delete(keys.timer(Timer::Deadline));
 
                 let record = EndedTransfer {
                     phase: (*phase).into(),
@@ -282,8 +269,8 @@ impl Transition {
                     epoch: state.epoch() + i64::from(self.start.is_some()),
                     handover: Some(handover.value.clone()),
                 };
-                success.push(ops::put(keys.transfer(&handover.value.transfer_id), &record, NO_LEASE));
-                trim_transfers(keys, state, &handover.value.transfer_id, success);
+                step.put(keys.transfer(&handover.value.transfer_id), &record, NO_LEASE);
+                trim_transfers(keys, state, &handover.value.transfer_id, step);
             }
             (Some(HandoverChange::End(..)) | None, _) => {}
         }
@@ -292,12 +279,12 @@ impl Transition {
 
 /// Appends the deletions that keep the recorded switchovers within [`TRANSFERS_KEPT`] once `new_id`
 /// is added. Deletes the oldest records, but never that of `new_id`.
-fn trim_transfers(keys: &Keys, state: &State, new_id: &str, success: &mut Vec<RequestOp>) {
+fn trim_transfers(keys: &Keys, state: &State, new_id: &str, step: &mut Step) {
     let surplus = (state.transfers.len() + 1).saturating_sub(TRANSFERS_KEPT);
     for record in state.transfers.iter().take(surplus) {
         let id = record.value.handover.as_ref().map_or("", |handover| &handover.transfer_id);
         if id != new_id {
-            success.push(ops::delete(keys.transfer(id)));
+            step.delete(keys.transfer(id));
         }
     }
 }

@@ -3,15 +3,14 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use tenure_proto::etcdserverpb::request_op::Request;
-use tenure_proto::etcdserverpb::{PutRequest, RangeRequest, TxnRequest};
 use tenure_proto::mvccpb::event::EventType;
 use tenure_proto::mvccpb::{Event, KeyValue};
 
-use super::line::{self, keys, op, revision};
-use crate::guard;
+use super::line::{self, keys, revision};
 use crate::primitives::{Change, Changes, Failure, Primitives};
+use crate::step::{Step, txn_with_retry};
 
 /// Updates the value of a leader's or waiter's key. Returns the revision of the write, or `None` if
 /// no key with `create_revision` exists.
@@ -25,18 +24,12 @@ pub async fn proclaim<P: Primitives>(
     primitives.check_space(key.len() + value.len()).await?;
 
     // Keep the key's existing lease. Without a lease, the leadership would never expire.
-    let put = PutRequest { key: key.clone(), value, ignore_lease: true, ..PutRequest::default() };
-    let txn = TxnRequest {
-        compare: vec![guard::compare(key, create_revision)],
-        success: vec![op(Request::RequestPut(put))],
-        failure: Vec::new(),
-    };
+    let mut step = Step::default();
+    step.require_created(key.clone(), create_revision);
+    step.rewrite_bytes(key.clone(), value);
 
-    let response = match primitives.txn(txn.clone()).await {
-        // The response was lost. Retrying is harmless: at worst, observers see the value twice.
-        Err(Failure::Unknown(_)) => primitives.txn(txn).await?,
-        result => result?,
-    };
+    // A retry is harmless: at worst, observers see the value twice.
+    let response = txn_with_retry(primitives, step.into_txn()).await?;
     Ok(response.succeeded.then(|| revision(&response)))
 }
 

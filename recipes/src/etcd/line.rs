@@ -10,14 +10,13 @@ use bytes::Bytes;
 use tenure_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use tenure_proto::etcdserverpb::request_op::Request;
 use tenure_proto::etcdserverpb::response_op::Response;
-use tenure_proto::etcdserverpb::{
-    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse,
-};
+use tenure_proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse};
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::mvccpb::event::EventType;
 
 use crate::guard;
 use crate::primitives::{Change, Changes, Failure, Primitives};
+use crate::step::{Step, txn_with_retry};
 
 /// A waiter's position in the queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -165,19 +164,12 @@ pub async fn wait<P: Primitives>(primitives: &P, waiter: &QueuePlace) -> Result<
 
 /// Deletes the waiter's key if it still exists. Returns the revision.
 pub async fn leave<P: Primitives>(primitives: &P, key: &Bytes, create_revision: i64) -> Result<i64, Failure> {
-    let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
-    let txn = TxnRequest {
-        compare: vec![guard::compare(key, create_revision)],
-        success: vec![op(Request::RequestDeleteRange(delete))],
-        failure: Vec::new(),
-    };
+    let mut step = Step::default();
+    step.require_created(key.clone(), create_revision);
+    step.delete(key.clone());
 
-    let response = match primitives.txn(txn.clone()).await {
-        // The guard makes a retry safe: it cannot delete a newer key of the same lease.
-        Err(Failure::Unknown(_)) => primitives.txn(txn).await?,
-        result => result?,
-    };
-    Ok(revision(&response))
+    // The condition makes a retry safe: it cannot delete a newer key of the same lease.
+    Ok(revision(&txn_with_retry(primitives, step.into_txn()).await?))
 }
 
 /// The position of a key in the queue at one revision.
@@ -234,7 +226,7 @@ fn has_delete(change: &Change) -> bool {
     change.events.iter().any(|event| event.r#type() == EventType::Delete)
 }
 
-pub(super) fn op(request: Request) -> RequestOp {
+fn op(request: Request) -> RequestOp {
     RequestOp { request: Some(request) }
 }
 

@@ -13,8 +13,9 @@ use tenure_proto::tenure::v1::{LockHolder, LockRecord, LockSummary};
 use super::inspect::{SUMMARY_HOLDERS_MAX, base_summary, decode_holder, summary};
 use super::keys::{KIND, Owner, Part, part};
 use crate::key::Root;
+use crate::pager::Pager;
 use crate::primitives::{Change, Failure, Primitives};
-use crate::reads::{Freshness, Reads, decode};
+use crate::reads::{Freshness, Reads, decode, range_request};
 use crate::views::State;
 
 /// Maximum number of locks per page.
@@ -114,38 +115,17 @@ impl Overview {
     pub(super) async fn load<P: Primitives>(
         primitives: &P,
         root: &Root,
-        (from, to): (Vec<u8>, Vec<u8>),
+        range: (Vec<u8>, Vec<u8>),
         freshness: Freshness,
     ) -> Result<(Overview, i64), Failure> {
         let mut overview = Overview::default();
-        let mut key = from;
-        let mut revision = 0;
-
-        loop {
-            let range = RangeRequest {
-                key: key.clone().into(),
-                range_end: to.clone().into(),
-                limit: KEYS_PER_READ,
-                revision,
-                serializable: freshness == Freshness::Serializable,
-                ..RangeRequest::default()
-            };
-            let response = primitives.range(range).await?;
-            // Read all further pages at the revision of the first.
-            if revision == 0 {
-                revision = response.header.map_or(0, |header| header.revision);
-            }
-
-            for kv in &response.kvs {
-                overview.put(root, kv)?;
-            }
-
-            let Some(last) = response.kvs.last().filter(|_| response.more) else {
-                return Ok((overview, revision));
-            };
-            // Appending a zero byte gives the next possible key.
-            key = [&last.key[..], &[0]].concat();
+        let serializable = freshness == Freshness::Serializable;
+        let mut pager =
+            Pager::new(RangeRequest { limit: KEYS_PER_READ, serializable, ..range_request(range) });
+        while let Some(page) = pager.next(primitives).await? {
+            page.iter().try_for_each(|kv| overview.put(root, kv).map(drop))?;
         }
+        Ok((overview, pager.revision()))
     }
 
     /// Applies the changes of one revision and returns the names of the changed locks.

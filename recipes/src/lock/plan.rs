@@ -34,7 +34,7 @@ use tenure_proto::tenure::v1::{
 use super::keys::{Keys, ORIGINAL, Owner};
 use super::records::{QueueEntry, StoredRecord, encode_holding, is_only_counted, read_waiters};
 use super::request::{admits, exceeds_capacity};
-use crate::key::Root;
+use crate::key::{Root, key_after};
 use crate::planted::{self, Bug};
 use crate::primitives::{Failure, NO_LEASE, Primitives};
 use crate::reads::Freshness;
@@ -398,12 +398,11 @@ impl<'a, P: Primitives> Plan<'a, P> {
             return;
         }
 
-        // Each gap between the known waiters must be empty. Appending a zero byte gives the next
-        // key.
+        // Each gap between the known waiters must be empty.
         let (mut from, end) = keys.queue_from(queue_start);
         for entry in removed.iter().chain(head) {
             self.step.require_empty(from, entry.key.clone());
-            from = [&entry.key[..], &[0]].concat();
+            from = key_after(&entry.key);
         }
         if no_others {
             self.step.require_empty(from, end);

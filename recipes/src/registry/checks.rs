@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Registry;
 use super::keys::{InstanceKey, Keys, ParsedKey, ServiceKey};
-use super::transition::{Transition, read_keys};
 use crate::key::Root;
 use crate::primitives::{Failure, Primitives};
+use crate::reads::read_keys;
+use crate::step::Step;
 
 /// A check that may be due after a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -130,16 +131,21 @@ impl<P: Primitives> Registry<P> {
 
         // An empty value is the default policy, whose key only serves to list the service.
         if let Some(kv) = policy_kv.filter(|kv| kv.value.is_empty()) {
-            let transition = Transition::default()
-                .if_unchanged(&policy_key, Some(&kv))
-                .if_empty(&self.keys.instances(service))
-                .delete(&policy_key)
-                .delete(&self.keys.service_key(ServiceKey::Withdrawals, service))
-                .delete(&self.keys.service_key(ServiceKey::Projecting, service))
-                .delete(&self.keys.service_key(ServiceKey::Protection, service))
-                .delete(&self.keys.service_key(ServiceKey::ProtectionTimer, service));
+            let (from, to) = self.keys.instances(service);
+            let mut step = Step::default();
+            step.require_as_read(policy_key.clone(), Some(&kv));
+            step.require_empty(from, to);
+            step.delete(policy_key);
+            for kind in [
+                ServiceKey::Withdrawals,
+                ServiceKey::Projecting,
+                ServiceKey::Protection,
+                ServiceKey::ProtectionTimer,
+            ] {
+                step.delete(self.keys.service_key(kind, service));
+            }
             // Has no effect if an instance has registered since the read.
-            transition.commit(&self.primitives).await?;
+            step.commit(&self.primitives).await?;
         }
         Ok(())
     }

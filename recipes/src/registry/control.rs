@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use tenure_proto::etcdserverpb::{RangeRequest, RangeResponse};
+use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::set_instance_request::Change;
 use tenure_proto::tenure::v1::set_instance_response::Outcome;
@@ -16,13 +16,16 @@ use super::instance::{self, StoredInstance};
 use super::keys::{InstanceKey, ServiceKey};
 use super::lookup::KEYS_PER_READ;
 use super::policy::{self, Policy};
-use super::transition::{Transition, read_keys};
 use super::validate::{self, WEIGHT_MAX};
 use super::{Attempts, Registry, drain, overrides, projection, response_header};
 use crate::attempt::Attempt;
 use crate::check;
+use crate::key::key_after;
+use crate::pager::Pager;
 use crate::primitives::{Failure, NO_LEASE, Primitives};
+use crate::reads::{range_request, read_keys};
 use crate::refusal::{Error, Reason};
+use crate::step::Step;
 
 /// State of one instance at one revision.
 struct InstanceState {
@@ -92,47 +95,43 @@ impl<P: Primitives> Registry<P> {
             }
         }
 
-        let instance_key = self.keys.instance_key(InstanceKey::Instance, &request.service, &request.id);
-        let mut transition = Transition::default()
-            .if_unchanged(&instance_key, Some(&stored.kv))
-            .put(&instance_key, &record, stored.kv.lease)
-            .project(Some(&stored.record), Some(&record));
-        transition = self.mark_standby(transition, &request.service, &record);
+        let mut step = Step::default();
+        projection::replace_record(&mut step, stored, &record, stored.kv.lease);
+        self.mark_standby(&mut step, &request.service, &record);
         if checks_minimum {
             // Concurrent withdrawals conflict on this key, so they cannot rely on the same count.
             let withdrawals = self.keys.service_key(ServiceKey::Withdrawals, &request.service);
-            let withdrawals_kv = state.withdrawals.as_ref();
-            transition =
-                transition.if_unchanged(&withdrawals, withdrawals_kv).put_empty(&withdrawals, NO_LEASE);
+            step.require_as_read(withdrawals.clone(), state.withdrawals.as_ref());
+            step.touch(withdrawals, NO_LEASE);
         }
 
-        let committed = self.commit_with_leases(transition, request, change, &record).await?;
+        let committed = self.commit_with_leases(step, request, change, &record).await?;
         let Some(commit_revision) = committed else { return Ok(Attempt::Retry) };
         let instance = instance::from_record(&record, *alive, stored.kv.create_revision, commit_revision);
         Ok(Attempt::Done(response_with_instance(commit_revision, Outcome::Set, instance)))
     }
 
     /// Adds the drain timer and the saved overrides that the changed `record` requires, and commits
-    /// the transition. Returns the revision, or `None` after a conflict, in which case the leases
+    /// the step. Returns the revision, or `None` after a conflict, in which case the leases
     /// granted for these keys are discarded.
     async fn commit_with_leases(
         &self,
-        transition: Transition,
+        mut step: Step,
         request: &SetInstanceRequest,
         change: &Change,
         record: &InstanceRecord,
     ) -> Result<Option<i64>, Failure> {
-        let (transition, timer_lease) = match change {
-            Change::Drain(_) => self.grant_drain_timer(transition, request, record).await?,
-            Change::Undrain(_) => (self.without_drain(transition, &request.service, &request.id), None),
-            Change::Maintenance(_) | Change::Weight(_) => (transition, None),
-        };
+        let mut timer_lease = None;
+        match change {
+            Change::Drain(_) => timer_lease = Some(self.grant_drain_timer(&mut step, request, record).await?),
+            Change::Undrain(_) => self.remove_drain(&mut step, &request.service, &request.id),
+            Change::Maintenance(_) | Change::Weight(_) => {}
+        }
 
         // The record of a lost instance expires, so its overrides are also saved separately.
-        let (transition, overrides_lease) =
-            if record.lost { self.save_overrides(transition, record).await? } else { (transition, None) };
+        let overrides_lease = if record.lost { self.save_overrides(&mut step, record).await? } else { None };
 
-        let committed = transition.commit(&self.primitives).await?;
+        let committed = step.commit(&self.primitives).await?;
         if committed.is_none() {
             self.discard_lease(timer_lease).await;
             self.discard_lease(overrides_lease).await;
@@ -164,11 +163,11 @@ impl<P: Primitives> Registry<P> {
         let Some(remaining) = overrides::lift(&saved, change) else { return Ok(not_registered()) };
 
         // The key stays even if it is empty now, so that a retry has the same outcome.
-        let transition = Transition::default()
-            .if_unchanged(&instance_key, stored.as_ref())
-            .if_unchanged(&overrides_key, Some(&saved))
-            .put(&overrides_key, &remaining, saved.lease);
-        let Some(revision) = transition.commit(&self.primitives).await? else { return Ok(Attempt::Retry) };
+        let mut step = Step::default();
+        step.require_as_read(instance_key, stored.as_ref());
+        step.require_as_read(overrides_key.clone(), Some(&saved));
+        step.put(overrides_key, &remaining, saved.lease);
+        let Some(revision) = step.commit(&self.primitives).await? else { return Ok(Attempt::Retry) };
         Ok(Attempt::Done(set_instance_response(revision, Outcome::Set)))
     }
 
@@ -185,26 +184,20 @@ impl<P: Primitives> Registry<P> {
     }
 
     /// Grants a lease that expires at the drain's deadline, and adds the drain marker and a timer
-    /// key on that lease to the transition. The lease exists even if the transition is never
+    /// key on that lease to `step`. The lease exists even if the step is never
     /// committed, so it is returned for the caller to discard after a conflict.
     async fn grant_drain_timer(
         &self,
-        transition: Transition,
+        step: &mut Step,
         request: &SetInstanceRequest,
         record: &InstanceRecord,
-    ) -> Result<(Transition, Option<i64>), Failure> {
+    ) -> Result<i64, Failure> {
         let deadline_s = record.drain.as_ref().map_or(0, |drain| drain.deadline_s);
         let (lease, _) = self.grant_lease(deadline_s).await?;
-        let transition = transition
-            .put_empty(
-                &self.keys.instance_key(InstanceKey::Draining, &request.service, &request.id),
-                NO_LEASE,
-            )
-            .put_empty(
-                &self.keys.instance_key(InstanceKey::DrainTimer, &request.service, &request.id),
-                lease,
-            );
-        Ok((transition, Some(lease)))
+        let key = |kind| self.keys.instance_key(kind, &request.service, &request.id);
+        step.touch(key(InstanceKey::Draining), NO_LEASE);
+        step.touch(key(InstanceKey::DrainTimer), lease);
+        Ok(lease)
     }
 
     /// Returns the read revision and the instance's state, which is `None` without a valid record.
@@ -240,23 +233,14 @@ impl<P: Primitives> Registry<P> {
         let is_other_routable = |stored: &StoredInstance| {
             stored.kv.key != state.stored.kv.key && instance::is_routable(&stored.record)
         };
-        let (mut from, to) = self.keys.instances(service);
-        let mut limit = i64::from(state.policy.min_available) + 1;
+        let limit = KEYS_PER_READ.min(i64::from(state.policy.min_available) + 1);
+        let instances = range_request(self.keys.instances(service));
+        let mut pager = Pager::new(RangeRequest { limit, revision: state.revision, ..instances });
+
         let mut routable = 0;
-
-        loop {
-            limit = limit.min(KEYS_PER_READ);
-            let range = RangeRequest {
-                key: from.into(),
-                range_end: to.clone().into(),
-                limit,
-                revision: state.revision,
-                ..RangeRequest::default()
-            };
-            let RangeResponse { kvs, more, .. } = self.primitives.range(range).await?;
-            // Appending a zero byte gives the next possible key.
-            from = kvs.last().map(|last| [&last.key[..], &[0]].concat()).unwrap_or_default();
-
+        while routable < state.policy.min_available
+            && let Some(kvs) = pager.next(&self.primitives).await?
+        {
             let others: Vec<_> =
                 kvs.into_iter().filter_map(StoredInstance::decode).filter(is_other_routable).collect();
             let count = if state.alive {
@@ -265,11 +249,9 @@ impl<P: Primitives> Registry<P> {
                 others.len()
             };
             routable += count as u32;
-            if !more || routable >= state.policy.min_available {
-                return Ok(routable);
-            }
-            limit *= 2;
+            pager.grow(KEYS_PER_READ);
         }
+        Ok(routable)
     }
 
     /// Counts those of `instances` that have an `alive` key at `revision`.
@@ -285,13 +267,8 @@ impl<P: Primitives> Registry<P> {
         let keys: BTreeSet<Vec<u8>> = instances.iter().map(alive_key).collect();
         let Some((first, last)) = keys.first().zip(keys.last()) else { return Ok(0) };
 
-        let range = RangeRequest {
-            key: first.clone().into(),
-            range_end: [&last[..], &[0]].concat().into(),
-            keys_only: true,
-            revision,
-            ..RangeRequest::default()
-        };
+        let all = range_request((first.clone(), key_after(last)));
+        let range = RangeRequest { keys_only: true, revision, ..all };
         let found = self.primitives.range(range).await?.kvs;
         Ok(found.iter().filter(|kv| keys.contains(&kv.key[..])).count())
     }
@@ -358,22 +335,22 @@ impl<P: Primitives> Registry<P> {
             return Ok(Attempt::Done(respond(revision, Outcome::Changed, current, policy_revision)));
         }
 
-        let if_policy_unchanged = Transition::default().if_unchanged(&policy_key, policy_kv.as_ref());
-        let mut transition = if_policy_unchanged.put(&policy_key, requested, NO_LEASE);
+        let mut step = Step::default();
+        step.require_as_read(policy_key.clone(), policy_kv.as_ref());
+        step.put(policy_key, requested, NO_LEASE);
         let projections_changed = requested.projections != current.projections;
         if projections_changed && !requested.projections.is_empty() {
             let checked_revision = self.check_no_overlap(&request.service, &requested.projections).await?;
             let Some(checked_revision) = checked_revision else { return Ok(Attempt::Retry) };
             // The check holds only while no service's policy changes.
-            let all_policies = self.keys.policies("");
-            transition = transition.if_unchanged_since(&all_policies, checked_revision);
+            step.require_unchanged_since(self.keys.policies(""), checked_revision);
         }
         if projections_changed {
             // A marker key lets any process finish a change of the projections.
-            transition = transition.put_empty(&marker_key, NO_LEASE);
+            step.touch(marker_key, NO_LEASE);
         }
 
-        let committed = transition.commit(&self.primitives).await?;
+        let committed = step.commit(&self.primitives).await?;
         let Some(commit_revision) = committed else { return Ok(Attempt::Retry) };
         if projections_changed {
             self.reconcile(&request.service).await?;
@@ -392,8 +369,10 @@ impl<P: Primitives> Registry<P> {
         let timer = self.keys.service_key(ServiceKey::ProtectionTimer, &request.service);
 
         // Deleting the timer has the same effect as its expiry; `reconcile` does the rest.
-        let transition = Transition::default().if_present(&protection).delete(&timer);
-        let was_active = transition.commit(&self.primitives).await?.is_some();
+        let mut step = Step::default();
+        step.require_present(protection);
+        step.delete(timer);
+        let was_active = step.commit(&self.primitives).await?.is_some();
         self.reconcile(&request.service).await?;
 
         // An empty read yields the current revision for the header.

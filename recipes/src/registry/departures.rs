@@ -13,10 +13,10 @@ use tenure_proto::tenure::v1::InstanceRecord;
 
 use super::instance::{StoredInstance, add_failures, first_pass_unix_ms, weight};
 use super::keys::InstanceKey;
-use super::transition::Transition;
 use super::{Attempts, Registry};
 use crate::primitives::{EXPIRY_GRACE_MS, Failure, Primitives, grant_timer_lease, has_space};
 use crate::reads::{Freshness, Reads};
+use crate::step::Step;
 
 /// Time for which a departure is remembered in a service with failures, in seconds.
 const RETENTION_S: i64 = 7 * 86_400;
@@ -34,14 +34,14 @@ pub const DEPARTURES_MAX: usize = 10_000;
 const HANDOVER_MS: i64 = 30_000;
 
 impl<P: Primitives> Registry<P> {
-    /// Adds the departures of `records` to a transition. Each gives the time of its failure or stop in
+    /// Adds the departures of `records` to `step`. Each gives the time of its failure or stop in
     /// `health_since_unix_ms`. After [`Failure::LeaseUnknown`], the caller must retry.
     pub(super) async fn record_departures(
         &self,
-        mut transition: Transition,
+        step: &mut Step,
         service: &str,
         records: Vec<InstanceRecord>,
-    ) -> Result<Transition, Failure> {
+    ) -> Result<(), Failure> {
         let known = self.read_departures(service, Freshness::Serializable).await?;
         let count = Reads::default().count(self.keys.all_departures(""));
         let total: usize = count.run(&self.primitives, Freshness::Serializable).await?.counts.iter().sum();
@@ -66,9 +66,10 @@ impl<P: Primitives> Registry<P> {
                 Some(id) => id,
                 None => *lease.insert(self.lease_for_departures(has_failures).await?),
             };
-            transition = transition.put(&key, &record, id);
+            step.put(key, &record, id);
         }
-        Ok(transition.delete(&self.keys.losses(service)))
+        step.delete(self.keys.losses(service));
+        Ok(())
     }
 
     /// Returns the lease of the current period, which outlasts the retention of all its departures.
@@ -97,26 +98,27 @@ impl<P: Primitives> Registry<P> {
     /// Deletes a service's departures that have a successor, or that exceed its limit.
     pub(super) async fn settle_departures(&self, service: &str) -> Result<(), Failure> {
         let mut attempts = Attempts::default();
-        while let Some(transition) = self.next_settlement(service).await? {
-            if transition.commit(&self.primitives).await?.is_none() {
+        while let Some(step) = self.next_settlement(service).await? {
+            if step.commit(&self.primitives).await?.is_none() {
                 attempts.record_conflict()?;
             }
         }
         Ok(())
     }
 
-    async fn next_settlement(&self, service: &str) -> Result<Option<Transition>, Failure> {
-        let unchanged = |transition: Transition, stored: &StoredInstance| {
-            transition.if_unchanged(&stored.kv.key, Some(&stored.kv))
+    async fn next_settlement(&self, service: &str) -> Result<Option<Step>, Failure> {
+        let mut step = Step::default();
+        let mut delete = |stored: &StoredInstance| {
+            stored.require_unchanged(&mut step);
+            step.delete(stored.kv.key.clone());
         };
-        let delete =
-            |transition, stored: &StoredInstance| unchanged(transition, stored).delete(&stored.kv.key);
 
         // Failures are kept longest, and the latest ones have the fewest candidates.
         let mut departures = self.read_departures(service, Freshness::Linearizable).await?;
         departures.sort_by_key(|stored| Reverse((stored.record.failed, stored.record.health_since_unix_ms)));
         if let Some(excess) = departures.get(PER_SERVICE_MAX..).filter(|excess| !excess.is_empty()) {
-            return Ok(Some(excess.iter().fold(Transition::default(), delete)));
+            excess.iter().for_each(delete);
+            return Ok(Some(step));
         }
         if !departures.iter().any(|stored| stored.record.failed) {
             return Ok(None);
@@ -130,15 +132,19 @@ impl<P: Primitives> Registry<P> {
         };
         let ids = departures.iter().map(|stored| &stored.registration().id);
         let keys = ids.map(|id| self.keys.instance_key(InstanceKey::Instance, service, id));
-        let reads = keys.fold(Reads::default(), Reads::key).range_with(self.keys.instances(service), newest);
+        let reads = Reads::default().keys(keys).range_with(self.keys.instances(service), newest);
         let found = reads.run(&self.primitives, Freshness::Linearizable).await?;
         let instances: Vec<_> = found.into_kvs().filter_map(StoredInstance::decode).collect();
 
-        Ok(find_successor(&departures, &instances).map(|(departure, successor)| {
-            let record = succeed(&successor.record, &departure.record);
-            let transition = unchanged(delete(Transition::default(), departure), successor);
-            transition.put(&successor.kv.key, &record, successor.kv.lease)
-        }))
+        let Some((departure, successor)) = find_successor(&departures, &instances) else { return Ok(None) };
+        delete(departure);
+        successor.require_unchanged(&mut step);
+        step.put(
+            successor.kv.key.clone(),
+            &succeed(&successor.record, &departure.record),
+            successor.kv.lease,
+        );
+        Ok(Some(step))
     }
 }
 

@@ -5,11 +5,12 @@
 use tenure_proto::tenure::v1::drain::End;
 use tenure_proto::tenure::v1::{Drain, Tombstone};
 
-use super::Registry;
 use super::instance::StoredInstance;
 use super::keys::InstanceKey;
-use super::transition::{Transition, read_keys};
+use super::{Registry, projection};
 use crate::primitives::{Failure, Primitives};
+use crate::reads::read_keys;
+use crate::step::Step;
 
 /// Default deadline in seconds.
 const DEFAULT_DEADLINE_S: i64 = 300;
@@ -32,11 +33,10 @@ pub fn begin(drain: &mut Option<Drain>, request: &Drain, unix_ms: i64) {
 }
 
 impl<P: Primitives> Registry<P> {
-    /// Adds the deletion of an instance's drain marker and timer to the transition.
-    pub(super) fn without_drain(&self, transition: Transition, service: &str, id: &str) -> Transition {
-        transition
-            .delete(&self.keys.instance_key(InstanceKey::Draining, service, id))
-            .delete(&self.keys.instance_key(InstanceKey::DrainTimer, service, id))
+    /// Adds the deletion of an instance's drain marker and timer to `step`.
+    pub(super) fn remove_drain(&self, step: &mut Step, service: &str, id: &str) {
+        step.delete(self.keys.instance_key(InstanceKey::Draining, service, id));
+        step.delete(self.keys.instance_key(InstanceKey::DrainTimer, service, id));
     }
 
     /// Applies the end action of a drain whose deadline has passed. Returns false if the
@@ -44,45 +44,38 @@ impl<P: Primitives> Registry<P> {
     pub(super) async fn end_drain(&self, service: &str, id: &str) -> Result<bool, Failure> {
         let key = |kind| self.keys.instance_key(kind, service, id);
         let instance_key = key(InstanceKey::Instance);
-        let timer_key = key(InstanceKey::DrainTimer);
         let alive_key = key(InstanceKey::Alive);
         let draining_key = key(InstanceKey::Draining);
         let (_, [instance_kv, alive]) = read_keys(&self.primitives, [&instance_key, &alive_key]).await?;
 
         // The timer's key is on a lease that expires at the deadline.
-        let if_expired = |transition: Transition| transition.if_absent(&timer_key);
+        let mut step = Step::default();
+        step.require_absent(key(InstanceKey::DrainTimer));
 
         let stored = instance_kv.clone().and_then(StoredInstance::decode);
         let drain = stored.as_ref().and_then(|stored| stored.record.drain.clone());
         let (Some(stored), Some(drain)) = (stored, drain) else {
             // The instance is gone, or has returned without the drain, so only the marker remains.
-            let cleanup = if_expired(Transition::default())
-                .if_unchanged(&instance_key, instance_kv.as_ref())
-                .delete(&draining_key);
-            let committed = cleanup.commit(&self.primitives).await?;
-            return Ok(committed.is_some());
+            step.require_as_read(instance_key, instance_kv.as_ref());
+            step.delete(draining_key);
+            return Ok(step.commit(&self.primitives).await?.is_some());
         };
 
         let mut record = stored.record.clone();
-        let transition = match drain.end() {
+        match drain.end() {
             End::Deregister => {
                 let lease = self.lease_for_tombstone(&stored, alive.is_some()).await?;
                 let tombstone = Tombstone { incarnation: stored.incarnation(), by_operator: false };
-                let removal = self.remove_transition(&stored, &tombstone, lease);
-                if_expired(self.forget(removal, service, id))
+                self.remove(&mut step, &stored, &tombstone, lease);
+                self.forget(&mut step, service, id);
             }
             end @ (End::StayOut | End::Return) => {
                 // An instance that stays out keeps its drain, marked as over.
                 record.drain = (end == End::StayOut).then_some(Drain { over: true, ..drain });
-                if_expired(Transition::default())
-                    .if_unchanged(&instance_key, Some(&stored.kv))
-                    .put(&instance_key, &record, stored.kv.lease)
-                    .project(Some(&stored.record), Some(&record))
-                    .delete(&draining_key)
+                projection::replace_record(&mut step, &stored, &record, stored.kv.lease);
+                step.delete(draining_key);
             }
-        };
-
-        let committed = transition.commit(&self.primitives).await?;
-        Ok(committed.is_some())
+        }
+        Ok(step.commit(&self.primitives).await?.is_some())
     }
 }

@@ -11,13 +11,13 @@ use tenure_proto::tenure::v1::{Health, Heartbeat, HeartbeatResult, InstanceRecor
 use super::instance::{StoredInstance, add_failures, admitted_health, first_pass_unix_ms, is_routable};
 use super::keys::InstanceKey;
 use super::policy::{self, Policy};
-use super::transition::{Read, Transition, read, read_keys};
-use super::validate;
 use super::{Attempts, Registry};
+use super::{projection, validate};
 use crate::attempt::Attempt;
 use crate::primitives::{Failure, NO_LEASE, Primitives};
-use crate::reads::Freshness;
+use crate::reads::{Freshness, Reads, read_keys};
 use crate::refusal::Error;
+use crate::step::Step;
 
 /// Number of records per read transaction.
 const RECORDS_PER_READ: usize = 100;
@@ -74,13 +74,11 @@ impl<P: Primitives> Registry<P> {
 
     /// Looks up the sender of each heartbeat in this member's possibly stale state.
     async fn read_local(&self, beats: &[Heartbeat]) -> Result<Vec<LocalInstance>, Failure> {
-        let keys: Vec<Vec<u8>> = beats
-            .iter()
-            .map(|beat| self.keys.instance_key(InstanceKey::Instance, &beat.service, &beat.id))
-            .collect();
-        let Read { kvs, .. } = read(&self.primitives, &keys, Freshness::Serializable).await?;
+        let keys =
+            beats.iter().map(|beat| self.keys.instance_key(InstanceKey::Instance, &beat.service, &beat.id));
+        let found = Reads::default().keys(keys).run(&self.primitives, Freshness::Serializable).await?;
 
-        let instances = beats.iter().zip(kvs).map(|(beat, kv)| {
+        let instances = beats.iter().zip(found.into_singles()).map(|(beat, kv)| {
             let Some(stored) = kv.and_then(StoredInstance::decode) else { return LocalInstance::Unknown };
             let lease = stored.record.lease;
             let lost = stored.record.lost || stored.record.silent;
@@ -258,17 +256,20 @@ impl<P: Primitives> Registry<P> {
         }
 
         // Write only what has changed: the `alive` key of a silent instance, and the record.
-        let mut transition = Transition::default().if_unchanged(&instance_key, Some(&stored.kv));
-        transition = if is_alive {
-            transition.if_present(&alive_key)
-        } else {
-            transition.if_absent(&alive_key).put_empty(&alive_key, record.lease).delete(&loss_key)
-        };
+        let mut step = Step::default();
         if record_changed {
-            transition =
-                transition.put(&instance_key, &record, NO_LEASE).project(Some(&stored.record), Some(&record));
+            projection::replace_record(&mut step, &stored, &record, NO_LEASE);
+        } else {
+            stored.require_unchanged(&mut step);
         }
-        let committed = transition.commit(&self.primitives).await?.is_some();
+        if is_alive {
+            step.require_present(alive_key);
+        } else {
+            step.require_absent(alive_key.clone());
+            step.touch(alive_key, record.lease);
+            step.delete(loss_key);
+        }
+        let committed = step.commit(&self.primitives).await?.is_some();
         Ok(if committed { Attempt::Done(response) } else { Attempt::Retry })
     }
 

@@ -18,12 +18,13 @@ use tenure_proto::tenure::v1::{
 
 use super::hosts::{host_names, normalize_host};
 use super::keys::Range;
-use super::transition::{Transition, read_keys};
 use super::{Attempts, Registry, response_header, validate};
 use crate::check;
 use crate::key::Root;
 use crate::primitives::{NO_LEASE, Primitives};
+use crate::reads::{range_request, read_keys};
 use crate::refusal::{Error, Reason, Refusal};
+use crate::step::Step;
 
 const HOSTS: &str = "hosts";
 const ALL_SERVICES: &str = "all";
@@ -78,10 +79,6 @@ fn decode(kv: &KeyValue) -> Option<HostDrain> {
     HostDrain::decode(kv.value.clone()).ok()
 }
 
-fn range_request((from, to): Range) -> RangeRequest {
-    RangeRequest { key: from.into(), range_end: to.into(), ..RangeRequest::default() }
-}
-
 impl<P: Primitives> Registry<P> {
     /// Stores or deletes a host's drain. Registered instances are not changed.
     pub async fn set_host_drain(&self, request: SetHostDrainRequest) -> Result<SetHostDrainResponse, Error> {
@@ -94,20 +91,21 @@ impl<P: Primitives> Registry<P> {
         let mut attempts = Attempts::default();
         loop {
             let (_, [stored]) = read_keys(&self.primitives, [&key]).await?;
-            let unchanged = Transition::default().if_unchanged(&key, stored.as_ref());
-            let transition = if undrain {
-                unchanged.delete(&key)
+            let mut step = Step::default();
+            step.require_as_read(key.clone(), stored.as_ref());
+            if undrain {
+                step.delete(key.clone());
             } else if let Some(earlier) = stored.as_ref().and_then(decode) {
                 drain.since_unix_ms = earlier.since_unix_ms;
-                unchanged.put(&key, &drain, NO_LEASE)
+                step.put(key.clone(), &drain, NO_LEASE);
             } else {
                 check::printable(Reason::Invalid, "the host", &drain.host)?;
                 check::printable(Reason::NameInvalid, "the service name", &drain.service)?;
                 self.check_room_for(&drain).await?;
-                unchanged.put(&key, &drain, NO_LEASE)
-            };
+                step.put(key.clone(), &drain, NO_LEASE);
+            }
 
-            match transition.commit(&self.primitives).await? {
+            match step.commit(&self.primitives).await? {
                 Some(revision) => return Ok(SetHostDrainResponse { header: response_header(revision) }),
                 None => attempts.record_conflict()?,
             }

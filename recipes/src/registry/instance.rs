@@ -1,5 +1,6 @@
 //! Converts an instance's stored record to what consumers see.
 
+use crate::step::Step;
 use prost::Message;
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::{Health, Instance, InstanceRecord, Registration};
@@ -17,6 +18,10 @@ pub struct StoredInstance {
 }
 
 impl StoredInstance {
+    pub fn require_unchanged(&self, step: &mut Step) {
+        step.require_unchanged(self.kv.key.clone(), self.kv.mod_revision);
+    }
+
     /// Decodes a record. Returns `None` if the value is malformed or has no registration.
     pub fn decode(mut kv: KeyValue) -> Option<StoredInstance> {
         // Take the encoded value out of `kv` to save memory.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tenure_proto::etcdserverpb::{RangeRequest, RangeResponse};
+use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::service_range::Which;
 use tenure_proto::tenure::v1::{
@@ -16,8 +16,10 @@ use super::policy;
 use super::selector::selects;
 use super::validate;
 use super::{Attempts, Registry, response_header};
+use crate::key::key_after;
+use crate::pager::Pager;
 use crate::primitives::{Failure, Primitives};
-use crate::reads::Freshness;
+use crate::reads::{Freshness, range_request};
 use crate::refusal::Error;
 pub(super) use crate::view_reads::LATEST;
 use crate::view_reads::ViewRead;
@@ -128,17 +130,9 @@ impl<P: Primitives> Registry<P> {
         let limit = if request.limit == 0 { DEFAULT_SERVICES_LIMIT } else { request.limit };
         let (mut from, to) = self.keys.policies(&request.prefix);
         if !request.after.is_empty() {
-            // Appending a zero byte gives the next possible key.
-            let mut successor = self.keys.policy(&request.after);
-            successor.push(0);
-            from = from.max(successor);
+            from = from.max(key_after(&self.keys.policy(&request.after)));
         }
-        let range = RangeRequest {
-            key: from.into(),
-            range_end: to.into(),
-            limit: i64::from(limit),
-            ..RangeRequest::default()
-        };
+        let range = RangeRequest { limit: i64::from(limit), ..range_request((from, to)) };
         let response = self.primitives.range(range).await?;
         let revision = response.header.map_or(0, |header| header.revision);
 
@@ -197,44 +191,23 @@ impl<P: Primitives> Registry<P> {
     /// key. Returns the read revision.
     pub(super) async fn scan(
         &self,
-        (from, to): &Range,
+        range: &Range,
         revision: i64,
         freshness: Freshness,
         scan: Scan,
         mut visit: impl FnMut(KeyValue),
     ) -> Result<i64, Failure> {
-        let mut from = from.clone();
-        let mut revision = revision;
-        let mut serializable = freshness == Freshness::Serializable;
-
-        loop {
-            let range = RangeRequest {
-                key: from.into(),
-                range_end: to.clone().into(),
-                limit: KEYS_PER_READ,
-                revision,
-                keys_only: scan == Scan::KeysOnly,
-                serializable,
-                ..RangeRequest::default()
-            };
-            let RangeResponse { header, kvs, more, .. } = self.primitives.range(range).await?;
-            // Read all further pages at the revision of the first.
-            if revision == LATEST {
-                revision = header.map_or(0, |header| header.revision);
-            }
-
-            let last = kvs.last().map(|kv| kv.key.clone());
-            for kv in kvs {
-                visit(kv);
-            }
-
-            let Some(last) = last.filter(|_| more) else { return Ok(revision) };
-            // Appending a zero byte gives the next possible key.
-            from = [&last[..], &[0]].concat();
-            // Later pages can be serializable, because they read a fixed revision that the member
-            // has applied.
-            serializable = true;
+        let mut pager = Pager::new(RangeRequest {
+            limit: KEYS_PER_READ,
+            revision,
+            keys_only: scan == Scan::KeysOnly,
+            serializable: freshness == Freshness::Serializable,
+            ..range_request(range.clone())
+        });
+        while let Some(page) = pager.next(&self.primitives).await? {
+            page.into_iter().for_each(&mut visit);
         }
+        Ok(pager.revision())
     }
 }
 

@@ -13,9 +13,10 @@ use tenure_proto::tenure::v1::{Drain, InstanceOverrides, InstanceRecord};
 
 use super::Registry;
 use super::keys::InstanceKey;
-use super::transition::{Transition, read_keys};
 use super::validate::WEIGHT_MAX;
 use crate::primitives::{Failure, Primitives};
+use crate::reads::read_keys;
+use crate::step::Step;
 
 /// Time for which the overrides of an absent instance are kept, in seconds. Without a limit, ids
 /// that never return would fill the store.
@@ -57,19 +58,20 @@ pub(super) fn lift(saved: &KeyValue, change: &Change) -> Option<InstanceOverride
 }
 
 impl<P: Primitives> Registry<P> {
-    /// Adds the write that saves the record's overrides to a transition that compares the record.
-    /// Also returns the lease if one was granted; the caller discards it after a conflict.
+    /// Adds the write that saves the record's overrides to a step that compares the record.
+    /// Returns the lease if one was granted; the caller discards it after a conflict.
     pub(super) async fn save_overrides(
         &self,
-        transition: Transition,
+        step: &mut Step,
         record: &InstanceRecord,
-    ) -> Result<(Transition, Option<i64>), Failure> {
-        let Some(registration) = &record.registration else { return Ok((transition, None)) };
+    ) -> Result<Option<i64>, Failure> {
+        let Some(registration) = &record.registration else { return Ok(None) };
 
         let key = self.keys.instance_key(InstanceKey::Overrides, &registration.service, &registration.id);
         let overrides = from_record(record);
         if overrides == InstanceOverrides::default() {
-            return Ok((transition.delete(&key), None));
+            step.delete(key);
+            return Ok(None);
         }
 
         // Reuse the lease, so that an instance that is lost repeatedly leaves no empty ones behind.
@@ -77,11 +79,13 @@ impl<P: Primitives> Registry<P> {
         if let Some(saved) = saved {
             let is_renewed = self.primitives.keep_alive(saved.lease).await?.is_some();
             if is_renewed {
-                return Ok((transition.put(&key, &overrides, saved.lease), None));
+                step.put(key, &overrides, saved.lease);
+                return Ok(None);
             }
         }
 
         let (lease, _) = self.grant_lease(RETENTION_S).await?;
-        Ok((transition.put(&key, &overrides, lease), Some(lease)))
+        step.put(key, &overrides, lease);
+        Ok(Some(lease))
     }
 }

@@ -6,14 +6,14 @@ use tenure_proto::tenure::v1::{InstanceRecord, Projection};
 
 use super::Registry;
 use super::instance::StoredInstance;
-use super::keys::{InstanceKey, ServiceKey};
+use super::keys::ServiceKey;
 use super::lookup::{LATEST, Scan};
 use super::policy;
 use super::projection::{self, PROJECTIONS_MAX};
-use super::transition::{Read, Transition, read, read_keys};
 use crate::primitives::{Failure, Primitives};
-use crate::reads::Freshness;
+use crate::reads::{Freshness, Reads, read_keys};
 use crate::refusal::{Error, Reason, Refusal};
+use crate::step::Step;
 
 /// Number of instances per transaction: each is written, loses old keys and gets new ones.
 const INSTANCES_PER_TXN: usize = 120 / (1 + 2 * PROJECTIONS_MAX);
@@ -41,29 +41,25 @@ impl<P: Primitives> Registry<P> {
             result => result?,
         };
 
-        let if_policy_unchanged = || Transition::default().if_unchanged(&policy_key, policy.as_ref());
+        let mut unchanged_policy = Step::default();
+        unchanged_policy.require_as_read(policy_key, policy.as_ref());
         let mut all_updated = true;
         for batch in outdated.chunks(INSTANCES_PER_TXN) {
-            let mut transition = if_policy_unchanged();
+            let mut step = unchanged_policy.clone();
             for stored in batch {
-                let registration = stored.registration();
-                let key =
-                    self.keys.instance_key(InstanceKey::Instance, &registration.service, &registration.id);
                 let record = InstanceRecord { projections: projections.clone(), ..stored.record.clone() };
-                transition = transition
-                    .if_unchanged(&key, Some(&stored.kv))
-                    .put(&key, &record, stored.kv.lease)
-                    .project(Some(&stored.record), Some(&record));
+                projection::replace_record(&mut step, stored, &record, stored.kv.lease);
             }
-            let committed = transition.commit(&self.primitives).await?;
+            let committed = step.commit(&self.primitives).await?;
             all_updated &= committed.is_some();
         }
 
         if all_updated {
-            let remove_marker =
-                if_policy_unchanged().if_unchanged(&marker_key, Some(marker)).delete(&marker_key);
+            let mut step = unchanged_policy;
+            step.require_as_read(marker_key.clone(), Some(marker));
+            step.delete(marker_key);
             // After a conflict the marker remains, and the next check retries.
-            remove_marker.commit(&self.primitives).await?;
+            step.commit(&self.primitives).await?;
         }
         Ok(())
     }
@@ -123,11 +119,10 @@ impl<P: Primitives> Registry<P> {
     /// markers in one transaction, so pass at most [`KEYS_PER_READ`] services.
     async fn find_changing_projections<'a>(&self, services: &[&'a str]) -> Result<Vec<&'a str>, Failure> {
         debug_assert!(services.len() <= KEYS_PER_READ);
-        let marker_keys: Vec<Vec<u8>> =
-            services.iter().map(|service| self.keys.service_key(ServiceKey::Projecting, service)).collect();
-        let Read { kvs, .. } = read(&self.primitives, &marker_keys, Freshness::Linearizable).await?;
+        let keys = services.iter().map(|service| self.keys.service_key(ServiceKey::Projecting, service));
+        let markers = Reads::default().keys(keys).run(&self.primitives, Freshness::Linearizable).await?;
 
-        let changing = services.iter().zip(kvs).filter(|(_, marker)| marker.is_some());
+        let changing = services.iter().zip(markers.into_singles()).filter(|(_, marker)| marker.is_some());
         Ok(changing.map(|(service, _)| *service).collect())
     }
 }

@@ -13,10 +13,11 @@ use tenure_proto::tenure::v1::projection::{Into, Naming, SkyDns};
 use tenure_proto::tenure::v1::{Endpoint, InstanceRecord, Projection};
 
 use super::instance;
-use super::transition::Transition;
+use super::instance::StoredInstance;
 use crate::check;
 use crate::key::{Root, escape};
 use crate::refusal::{Reason, Refusal};
+use crate::step::Step;
 
 pub const PROJECTIONS_MAX: usize = 4;
 
@@ -63,24 +64,31 @@ pub fn projected_keys(record: &InstanceRecord) -> BTreeMap<Vec<u8>, String> {
     record.projections.iter().filter_map(to_key_value).collect()
 }
 
-impl Transition {
-    /// Adds the changes of an instance's projected keys to a transition; `None` stands for a
-    /// missing record.
-    pub fn project(self, before: Option<&InstanceRecord>, after: Option<&InstanceRecord>) -> Transition {
-        let has_weight = |record: &InstanceRecord| instance::weight(record) > 0;
-        let was_published = before.is_some_and(has_weight);
-        let is_published = after.is_some_and(has_weight);
-        let before = before.map(projected_keys).unwrap_or_default();
-        let after = after.map(projected_keys).unwrap_or_default();
+/// Adds the changes of an instance's projected keys to `step`; `None` stands for a missing record.
+/// If two instances share a key, the last change wins.
+pub fn project(step: &mut Step, before: Option<&InstanceRecord>, after: Option<&InstanceRecord>) {
+    let has_weight = |record: &InstanceRecord| instance::weight(record) > 0;
+    let was_published = before.is_some_and(has_weight);
+    let is_published = after.is_some_and(has_weight);
+    let before = before.map(projected_keys).unwrap_or_default();
+    let after = after.map(projected_keys).unwrap_or_default();
 
-        let deletes = before.keys().filter(|key| !after.contains_key(*key)).map(|key| (key.clone(), None));
-        let puts = after.iter().filter(|(key, value)| {
-            let is_current = was_published && before.get(*key) == Some(*value);
-            is_published && !is_current
-        });
-        let puts = puts.map(|(key, value)| (key.clone(), Some(value.clone())));
-        self.set_projected(deletes.chain(puts).collect::<Vec<_>>())
+    for key in before.keys().filter(|key| !after.contains_key(*key)) {
+        step.set(key.clone(), None);
     }
+    for (key, value) in after {
+        let is_current = was_published && before.get(&key) == Some(&value);
+        if is_published && !is_current {
+            step.set(key, Some(value));
+        }
+    }
+}
+
+/// Makes `step` replace a record that is unchanged, together with its projected keys.
+pub(super) fn replace_record(step: &mut Step, stored: &StoredInstance, record: &InstanceRecord, lease: i64) {
+    stored.require_unchanged(step);
+    step.put(stored.kv.key.clone(), record, lease);
+    project(step, Some(&stored.record), Some(record));
 }
 
 /// Returns the prefix of a projection's keys with its separator, or `None` for an unknown kind.

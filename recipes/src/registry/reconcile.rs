@@ -14,11 +14,11 @@ use super::loss::{ServiceCounts, is_mass_loss};
 use super::policy::Policy;
 use super::projection::PROJECTIONS_MAX;
 use super::survey::Survey;
-use super::transition::{Read, Transition, read, read_keys};
-use super::{ATTEMPTS_MAX, Registry};
+use super::{ATTEMPTS_MAX, Registry, projection};
 use crate::planted::{self, Bug};
 use crate::primitives::{Failure, NO_LEASE, Primitives};
-use crate::reads::Freshness;
+use crate::reads::{Freshness, Reads, read_keys};
+use crate::step::Step;
 
 /// Number of instances per transaction: each needs two compares, four writes and one write per
 /// projection, and etcd allows 128 operations.
@@ -187,11 +187,11 @@ impl<P: Primitives> Registry<P> {
         }
 
         // No instance is silent any more, so the protection ends.
-        let transition = Transition::default()
-            .if_unchanged(&protection.key, Some(protection))
-            .delete(&protection.key)
-            .delete(&self.keys.service_key(ServiceKey::ProtectionTimer, service));
-        transition.commit(&self.primitives).await?;
+        let mut step = Step::default();
+        step.require_unchanged(protection.key.clone(), protection.mod_revision);
+        step.delete(protection.key.clone());
+        step.delete(self.keys.service_key(ServiceKey::ProtectionTimer, service));
+        step.commit(&self.primitives).await?;
         Ok(true)
     }
 
@@ -223,9 +223,11 @@ impl<P: Primitives> Registry<P> {
 
         let protection = self.keys.service_key(ServiceKey::Protection, service);
         let timer = self.keys.service_key(ServiceKey::ProtectionTimer, service);
-        let transition = Transition::default().if_absent(&protection).put(&protection, &value, NO_LEASE);
-        let committed = transition.put_empty(&timer, lease).commit(&self.primitives).await?;
-        if committed.is_none() {
+        let mut step = Step::default();
+        step.require_absent(protection.clone());
+        step.put(protection, &value, NO_LEASE);
+        step.touch(timer, lease);
+        if step.commit(&self.primitives).await?.is_none() {
             self.discard_lease(Some(lease)).await;
         }
         Ok(())
@@ -267,17 +269,17 @@ impl<P: Primitives> Registry<P> {
         action: Rewrite,
         leases: Leases,
     ) -> Result<(), Failure> {
-        let keys: Vec<Vec<u8>> =
-            ids.iter().map(|id| self.keys.instance_key(InstanceKey::Instance, service, id)).collect();
-        let Read { kvs, .. } = read(&self.primitives, &keys, Freshness::Linearizable).await?;
+        let keys = ids.iter().map(|id| self.keys.instance_key(InstanceKey::Instance, service, id));
+        let found = Reads::default().keys(keys).run(&self.primitives, Freshness::Linearizable).await?;
 
         // The action is valid only if the protection has not started or ended since the decision.
         let protection = self.keys.service_key(ServiceKey::Protection, service);
-        let mut transition = match action {
-            Rewrite::Lost => Transition::default().if_absent(&protection),
-            Rewrite::LostAfterProtection | Rewrite::Keep => Transition::default().if_present(&protection),
-        };
-        let instances: Vec<_> = kvs.into_iter().flatten().filter_map(StoredInstance::decode).collect();
+        let mut step = Step::default();
+        match action {
+            Rewrite::Lost => step.require_absent(protection),
+            Rewrite::LostAfterProtection | Rewrite::Keep => step.require_present(protection),
+        }
+        let instances: Vec<_> = found.into_kvs().filter_map(StoredInstance::decode).collect();
         let mut new_leases = Vec::new();
         let mut departures = Vec::new();
         for stored in &instances {
@@ -286,7 +288,7 @@ impl<P: Primitives> Registry<P> {
             let noticed_unix_ms = if is_noticed { before.health_since_unix_ms } else { self.now_unix_ms() };
 
             let record = rewritten(before, action, noticed_unix_ms);
-            transition = self.add_rewrite(transition, stored, &record, action, leases);
+            self.add_rewrite(&mut step, stored, &record, action, leases);
             if action == Rewrite::Keep {
                 continue;
             }
@@ -295,13 +297,11 @@ impl<P: Primitives> Registry<P> {
             departures.push(InstanceRecord { health_since_unix_ms, ..record });
 
             // The record of a lost instance expires, but the operator's settings must outlast it.
-            let (extended, lease) = self.save_overrides(transition, &stored.record).await?;
-            transition = extended;
-            new_leases.push(lease);
+            new_leases.push(self.save_overrides(&mut step, &stored.record).await?);
         }
-        transition = self.record_departures(transition, service, departures).await?;
+        self.record_departures(&mut step, service, departures).await?;
 
-        let committed = transition.commit(&self.primitives).await?;
+        let committed = step.commit(&self.primitives).await?;
         if committed.is_none() {
             for lease in new_leases {
                 self.discard_lease(lease).await;
@@ -314,28 +314,21 @@ impl<P: Primitives> Registry<P> {
     /// is unchanged and that the instance has no `alive` key.
     fn add_rewrite(
         &self,
-        transition: Transition,
+        step: &mut Step,
         stored: &StoredInstance,
         record: &InstanceRecord,
         action: Rewrite,
         leases: Leases,
-    ) -> Transition {
+    ) {
         let registration = stored.registration();
         let key = |kind| self.keys.instance_key(kind, &registration.service, &registration.id);
-        let instance_key = key(InstanceKey::Instance);
-        let alive_key = key(InstanceKey::Alive);
-        let loss_key = key(InstanceKey::Loss);
-
-        let transition = transition
-            .if_unchanged(&instance_key, Some(&stored.kv))
-            .if_absent(&alive_key)
-            .put(&instance_key, record, leases.retention)
-            .project(Some(&stored.record), Some(record));
+        step.require_absent(key(InstanceKey::Alive));
+        projection::replace_record(step, stored, record, leases.retention);
 
         match action {
-            Rewrite::Lost => transition.put_empty(&loss_key, leases.window),
-            Rewrite::LostAfterProtection => transition,
-            Rewrite::Keep => transition.delete(&loss_key),
+            Rewrite::Lost => step.touch(key(InstanceKey::Loss), leases.window),
+            Rewrite::LostAfterProtection => {}
+            Rewrite::Keep => step.delete(key(InstanceKey::Loss)),
         }
     }
 }

@@ -12,14 +12,14 @@ use tenure_proto::tenure::v1::{
 use super::instance::{self, StoredInstance};
 use super::keys::InstanceKey;
 use super::policy::{self, Policy};
-use super::transition::{Read, Transition, read};
-use super::validate;
 use super::{Attempts, Registry, response_header};
 use super::{host_drains, overrides, remote};
+use super::{projection, validate};
 use crate::attempt::Attempt;
 use crate::primitives::{Failure, NO_LEASE, Primitives, has_space};
-use crate::reads::Freshness;
+use crate::reads::{Freshness, Reads};
 use crate::refusal::{Error, Reason, Refusal};
+use crate::step::Step;
 
 /// State of one instance at one revision.
 struct InstanceState {
@@ -134,17 +134,16 @@ impl<P: Primitives> Registry<P> {
         };
 
         let record = self.build_record(&state, request, registration, lease.id, requested_ttl_s);
-        let transition = self.register_transition(&state, registration, &record, keeps_lease);
+        let mut step = self.registration_step(&state, registration, &record, keeps_lease);
 
         // Write all projected keys, not only the changed ones, so that registering repairs keys
         // that a client has overwritten. Their history counts against the quota.
         let previous = state.stored.as_ref().map(|stored| &stored.record);
-        let transition = if has_space(&self.primitives).await? {
-            transition.project(previous, Some(&record)).project(None, Some(&record))
-        } else {
-            transition.project(previous, Some(&record))
-        };
-        let Some(revision) = transition.commit(&self.primitives).await? else { return Ok(Attempt::Retry) };
+        projection::project(&mut step, previous, Some(&record));
+        if has_space(&self.primitives).await? {
+            projection::project(&mut step, None, Some(&record));
+        }
+        let Some(revision) = step.commit(&self.primitives).await? else { return Ok(Attempt::Retry) };
 
         // Keep the caller from revoking a lease that is now in use.
         if spare_lease.is_some_and(|spare| spare.id == lease.id) {
@@ -268,54 +267,54 @@ impl<P: Primitives> Registry<P> {
         record
     }
 
-    /// Builds the transition that stores the record, provided that `state` is still current.
-    fn register_transition(
+    /// Builds the step that stores the record, provided that `state` is still current.
+    fn registration_step(
         &self,
         state: &InstanceState,
         registration: &Registration,
         record: &InstanceRecord,
         keeps_lease: bool,
-    ) -> Transition {
+    ) -> Step {
         let key = |kind| self.keys.instance_key(kind, &registration.service, &registration.id);
         let policy = self.keys.policy(&registration.service);
-        let mut transition = Transition::default()
-            .if_unchanged(&policy, state.policy.as_ref())
-            .if_unchanged(&key(InstanceKey::Instance), state.stored.as_ref().map(|stored| &stored.kv))
-            .if_unchanged(&key(InstanceKey::Alive), state.alive.as_ref())
-            .if_unchanged(&key(InstanceKey::Tombstone), state.tombstone.as_ref())
-            .if_unchanged(&key(InstanceKey::Overrides), state.saved_overrides.as_ref())
-            .put(&key(InstanceKey::Instance), record, NO_LEASE);
+        let mut step = Step::default();
+        step.require_as_read(policy.clone(), state.policy.as_ref());
+        step.require_as_read(key(InstanceKey::Instance), state.stored.as_ref().map(|stored| &stored.kv));
+        step.require_as_read(key(InstanceKey::Alive), state.alive.as_ref());
+        step.require_as_read(key(InstanceKey::Tombstone), state.tombstone.as_ref());
+        step.require_as_read(key(InstanceKey::Overrides), state.saved_overrides.as_ref());
+        step.put(key(InstanceKey::Instance), record, NO_LEASE);
 
         for (host_key, kv) in &state.host_drains {
-            transition = transition.if_unchanged(host_key, kv.as_ref());
+            step.require_as_read(host_key.clone(), kv.as_ref());
         }
         if state.saved_overrides.is_some() {
-            transition = transition.delete(&key(InstanceKey::Overrides));
+            step.delete(key(InstanceKey::Overrides));
         }
         // A restored drain continues on its timer, which must not have expired since the read.
         if state.stored.is_none() && record.drain.as_ref().is_some_and(|drain| !drain.over) {
-            transition = transition
-                .if_present(&key(InstanceKey::DrainTimer))
-                .put_empty(&key(InstanceKey::Draining), NO_LEASE);
+            step.require_present(key(InstanceKey::DrainTimer));
+            step.touch(key(InstanceKey::Draining), NO_LEASE);
         }
 
         // A service is listed through its policy's key, which is removed with the last instance.
         if state.policy.is_none() {
-            transition = transition.put(&policy, &ServicePolicy::default(), NO_LEASE);
+            step.put(policy, &ServicePolicy::default(), NO_LEASE);
         }
 
         // Unless the existing `alive` key stays, attach one to the record's lease.
         if !keeps_lease {
-            transition =
-                transition.put_empty(&key(InstanceKey::Alive), record.lease).delete(&key(InstanceKey::Loss));
+            step.touch(key(InstanceKey::Alive), record.lease);
+            step.delete(key(InstanceKey::Loss));
         }
 
         // A drain that does not carry over must not leave its marker and timer behind.
         let had_drain = state.stored.as_ref().is_some_and(|stored| stored.record.drain.is_some());
         if had_drain && record.drain.is_none() {
-            transition = transition.delete(&key(InstanceKey::Draining)).delete(&key(InstanceKey::DrainTimer));
+            self.remove_drain(&mut step, &registration.service, &registration.id);
         }
-        self.mark_standby(transition, &registration.service, record)
+        self.mark_standby(&mut step, &registration.service, record);
+        step
     }
 
     /// Removes an instance. Leaves a tombstone, so that a delayed registration cannot bring the
@@ -367,21 +366,23 @@ impl<P: Primitives> Registry<P> {
         let incarnation = stored.incarnation().max(request.incarnation).max(tombstone_incarnation);
         let lease = self.lease_for_tombstone(stored, state.alive.is_some()).await?;
         let tombstone = Tombstone { incarnation, by_operator: is_operator };
-        let transition = self.remove_transition(stored, &tombstone, lease);
+        let mut step = Step::default();
+        self.remove(&mut step, stored, &tombstone, lease);
 
         // An operator removes the id with its settings. A process that leaves may return.
-        let (transition, overrides_lease) = if is_operator {
-            (self.forget(transition, &request.service, &request.id), None)
+        let overrides_lease = if is_operator {
+            self.forget(&mut step, &request.service, &request.id);
+            None
         } else {
             let record = &stored.record;
             let is_intended = instance::is_starting(record) || record.drain.is_some() || record.maintenance;
             let failed = record.health() == Health::Critical && !is_intended;
             let health_since_unix_ms = if failed { record.health_since_unix_ms } else { self.now_unix_ms() };
             let departure = InstanceRecord { failed, health_since_unix_ms, ..record.clone() };
-            let transition = self.record_departures(transition, &request.service, vec![departure]).await?;
-            self.save_overrides(transition, record).await?
+            self.record_departures(&mut step, &request.service, vec![departure]).await?;
+            self.save_overrides(&mut step, record).await?
         };
-        let Some(revision) = transition.commit(&self.primitives).await? else {
+        let Some(revision) = step.commit(&self.primitives).await? else {
             self.discard_lease(overrides_lease).await;
             return Ok(Attempt::Retry);
         };
@@ -395,12 +396,13 @@ impl<P: Primitives> Registry<P> {
         state: &InstanceState,
     ) -> Result<Option<i64>, Failure> {
         let instance_key = self.keys.instance_key(InstanceKey::Instance, &request.service, &request.id);
-        let if_absent = Transition::default().if_absent(&instance_key);
+        let mut step = Step::default();
+        step.require_absent(instance_key);
 
         // An operator, who passes the incarnation 0, also removes the saved overrides and a departure.
         if request.incarnation == 0 {
-            let transition = self.forget(if_absent, &request.service, &request.id);
-            let committed = transition.commit(&self.primitives).await?;
+            self.forget(&mut step, &request.service, &request.id);
+            let committed = step.commit(&self.primitives).await?;
             if committed.is_some() {
                 self.discard_lease(state.saved_overrides.as_ref().map(|saved| saved.lease)).await;
             }
@@ -417,21 +419,17 @@ impl<P: Primitives> Registry<P> {
         let policy = Policy::from_stored(state.policy.as_ref());
         let (lease, _) = self.grant_lease(policy.ttl_s).await?;
         let tombstone = self.keys.instance_key(InstanceKey::Tombstone, &request.service, &request.id);
-        let transition = if_absent.if_unchanged(&tombstone, state.tombstone.as_ref()).put(
-            &tombstone,
-            &Tombstone { incarnation: request.incarnation, by_operator: false },
-            lease,
-        );
-        transition.commit(&self.primitives).await
+        step.require_as_read(tombstone.clone(), state.tombstone.as_ref());
+        step.put(tombstone, &Tombstone { incarnation: request.incarnation, by_operator: false }, lease);
+        step.commit(&self.primitives).await
     }
 
     /// Adds the deletion of the keys that would outlast an instance's record.
-    pub(super) fn forget(&self, transition: Transition, service: &str, id: &str) -> Transition {
-        transition
-            .delete(&self.keys.instance_key(InstanceKey::Overrides, service, id))
-            .delete(&self.keys.instance_key(InstanceKey::DrainTimer, service, id))
-            .delete(&self.keys.departure(service, id))
-            .delete(&self.keys.losses(service))
+    pub(super) fn forget(&self, step: &mut Step, service: &str, id: &str) {
+        step.delete(self.keys.instance_key(InstanceKey::Overrides, service, id));
+        step.delete(self.keys.instance_key(InstanceKey::DrainTimer, service, id));
+        step.delete(self.keys.departure(service, id));
+        step.delete(self.keys.losses(service));
     }
 
     /// Returns a lease for the tombstone. The instance's own lease can be reused, as no one renews
@@ -452,28 +450,21 @@ impl<P: Primitives> Registry<P> {
         Ok(lease)
     }
 
-    /// Builds the transition that deletes an instance and leaves a tombstone. The timer of a
-    /// persistent drain keeps running.
-    pub(super) fn remove_transition(
-        &self,
-        stored: &StoredInstance,
-        tombstone: &Tombstone,
-        lease: i64,
-    ) -> Transition {
+    /// Makes `step` delete an instance and leave a tombstone.
+    pub(super) fn remove(&self, step: &mut Step, stored: &StoredInstance, tombstone: &Tombstone, lease: i64) {
         let registration = stored.registration();
         let key = |kind| self.keys.instance_key(kind, &registration.service, &registration.id);
-        let mut transition = Transition::default()
-            .if_unchanged(&key(InstanceKey::Instance), Some(&stored.kv))
-            .put(&key(InstanceKey::Tombstone), tombstone, lease)
-            .project(Some(&stored.record), None);
-
+        stored.require_unchanged(step);
+        step.put(key(InstanceKey::Tombstone), tombstone, lease);
         for kind in [InstanceKey::Instance, InstanceKey::Alive, InstanceKey::Loss, InstanceKey::Draining] {
-            transition = transition.delete(&key(kind));
+            step.delete(key(kind));
         }
 
         // A persistent drain continues on its timer if the instance returns.
-        let keeps_timer = stored.record.drain.as_ref().is_some_and(|drain| drain.persistent);
-        if keeps_timer { transition } else { transition.delete(&key(InstanceKey::DrainTimer)) }
+        if !stored.record.drain.as_ref().is_some_and(|drain| drain.persistent) {
+            step.delete(key(InstanceKey::DrainTimer));
+        }
+        projection::project(step, Some(&stored.record), None);
     }
 
     async fn read_instance_state(
@@ -493,8 +484,9 @@ impl<P: Primitives> Registry<P> {
         ];
         keys.extend_from_slice(&host_keys);
 
-        let Read { revision, kvs } = read(&self.primitives, &keys, Freshness::Linearizable).await?;
-        let mut kvs = kvs.into_iter();
+        let found = Reads::default().keys(keys).run(&self.primitives, Freshness::Linearizable).await?;
+        let revision = found.revision;
+        let mut kvs = found.into_singles();
         let [instance, alive, tombstone, policy, saved_overrides, drain_timer] =
             std::array::from_fn(|_| kvs.next().flatten());
         Ok(InstanceState {

@@ -12,12 +12,12 @@ use super::hosts::{HostIndex, host_names, normalize_host};
 use super::instance::StoredInstance;
 use super::keys::{InstanceKey, ParsedKey, Range};
 use super::lookup::{LATEST, Scan};
-use super::transition::{Transition, read_keys};
 use super::{Attempts, Registry, validate};
 use crate::check;
 use crate::primitives::{Failure, NO_LEASE, Primitives};
-use crate::reads::Freshness;
+use crate::reads::{Freshness, read_keys};
 use crate::refusal::Error;
+use crate::step::Step;
 
 impl<P: Primitives> Registry<P> {
     /// Deletes all keys of a service, unless it has an instance that is not lost.
@@ -44,9 +44,13 @@ impl<P: Primitives> Registry<P> {
                 return Ok(Outcome::InUse);
             }
 
-            let unchanged = Transition::default().if_unchanged_since(&range, revision);
-            let deletion = unchanged.delete_range(range.clone()).delete_range(departures.clone());
-            if deletion.delete(&policy).delete(&losses).commit(&self.primitives).await?.is_some() {
+            let mut step = Step::default();
+            step.require_unchanged_since(range.clone(), revision);
+            step.delete_range(range.clone());
+            step.delete_range(departures.clone());
+            step.delete(policy.clone());
+            step.delete(losses.clone());
+            if step.commit(&self.primitives).await?.is_some() {
                 exists |= self.delete_host_drains(|drain| drain.service == service).await?;
                 return Ok(if exists { Outcome::Retired } else { Outcome::NotFound });
             }
@@ -77,8 +81,8 @@ impl<P: Primitives> Registry<P> {
         }
     }
 
-    /// Returns the transitions that remove all mentions of a host, or `None` if it is in use.
-    async fn plan_host_removal(&self, host: &str) -> Result<Option<Vec<Transition>>, Failure> {
+    /// Returns the steps that remove all mentions of a host, or `None` if it is in use.
+    async fn plan_host_removal(&self, host: &str) -> Result<Option<Vec<Step>>, Failure> {
         let mut index = HostIndex::default();
         let mut instances = Vec::new();
         for (range, is_departure) in [(self.keys.services(""), false), (self.keys.all_departures(""), true)] {
@@ -107,17 +111,19 @@ impl<P: Primitives> Registry<P> {
             }
             let StoredInstance { kv, record } = stored;
             let Registration { service, id, .. } = stored.registration();
-            let unchanged = Transition::default().if_unchanged(&kv.key, Some(kv));
+            let mut step = Step::default();
+            stored.require_unchanged(&mut step);
 
             // A service that ran only there is still down, so one failure stays without its host.
             if *is_departure && record.failed && remaining.insert(service) {
                 let hostless =
                     Registration { service: service.clone(), id: id.clone(), ..Default::default() };
                 let record = InstanceRecord { registration: Some(hostless), ..record.clone() };
-                removals.push(unchanged.put(&kv.key, &record, kv.lease));
+                step.put(kv.key.clone(), &record, kv.lease);
             } else {
-                removals.push(unchanged.delete(&kv.key));
+                step.delete(kv.key.clone());
             }
+            removals.push(step);
         }
         Ok(Some(removals))
     }
@@ -129,7 +135,9 @@ impl<P: Primitives> Registry<P> {
         drains.retain(|kv| HostDrain::decode(kv.value.clone()).is_ok_and(&is_selected));
 
         for kv in &drains {
-            Transition::default().delete(&kv.key).commit(&self.primitives).await?;
+            let mut step = Step::default();
+            step.delete(kv.key.clone());
+            step.commit(&self.primitives).await?;
         }
         Ok(!drains.is_empty())
     }

@@ -12,26 +12,20 @@ use super::instance::{StoredInstance, weight};
 use super::keys::ServiceKey;
 use super::lookup::{LATEST, Scan};
 use super::projection::{self, PROJECTIONS_MAX, projected_keys};
-use super::transition::{Transition, read, read_keys};
 use super::{Registry, policy, traffic};
 use crate::primitives::{Failure, NO_LEASE, Primitives};
-use crate::reads::Freshness;
+use crate::reads::{Freshness, Reads, read_keys};
+use crate::step::Step;
 
 /// Number of instances per transaction. etcd allows 128 operations.
 const INSTANCES_PER_TXN: usize = 120 / PROJECTIONS_MAX;
 
 impl<P: Primitives> Registry<P> {
-    /// Adds the marker to a transition that writes `record`, if that instance needs it.
-    pub(super) fn mark_standby(
-        &self,
-        transition: Transition,
-        service: &str,
-        record: &InstanceRecord,
-    ) -> Transition {
-        if !is_standby(record) {
-            return transition;
+    /// Adds the marker to a step that writes `record`, if that instance needs it.
+    pub(super) fn mark_standby(&self, step: &mut Step, service: &str, record: &InstanceRecord) {
+        if is_standby(record) {
+            step.touch(self.keys.service_key(ServiceKey::Standby, service), NO_LEASE);
         }
-        transition.put_empty(&self.keys.service_key(ServiceKey::Standby, service), NO_LEASE)
     }
 
     /// Makes the projected keys follow the traffic rule, and creates or deletes the marker.
@@ -62,7 +56,9 @@ impl<P: Primitives> Registry<P> {
             if !has_standby {
                 return Ok(());
             }
-            Transition::default().put_empty(&marker_key, NO_LEASE).commit(&self.primitives).await?;
+            let mut step = Step::default();
+            step.touch(marker_key.clone(), NO_LEASE);
+            step.commit(&self.primitives).await?;
         }
 
         // The others are still to be rewritten after a change of the projections.
@@ -73,8 +69,10 @@ impl<P: Primitives> Registry<P> {
         }
 
         if !has_standby {
-            let if_current = Transition::default().if_unchanged_since(&range, revision);
-            if_current.delete(&marker_key).commit(&self.primitives).await?;
+            let mut step = Step::default();
+            step.require_unchanged_since(range, revision);
+            step.delete(marker_key);
+            step.commit(&self.primitives).await?;
         }
         Ok(())
     }
@@ -89,26 +87,25 @@ impl<P: Primitives> Registry<P> {
     ) -> Result<(), Failure> {
         let keys: Vec<Vec<u8>> =
             batch.iter().flat_map(|stored| projected_keys(&stored.record).into_keys()).collect();
-        let current = read(&self.primitives, &keys, Freshness::Linearizable).await?.kvs;
+        let current =
+            Reads::default().keys(keys.clone()).run(&self.primitives, Freshness::Linearizable).await?;
 
-        let mut corrections = Vec::new();
-        for (key, kv) in keys.into_iter().zip(current) {
+        let mut step = Step::default();
+        for (key, kv) in keys.into_iter().zip(current.into_singles()) {
             let wanted = published.get(&key).cloned();
             if wanted.as_ref().map(String::as_bytes) != kv.as_ref().map(|kv| &kv.value[..]) {
-                corrections.push((key, wanted));
+                step.set(key, wanted);
             }
         }
-        if corrections.is_empty() {
+        if step.changes_nothing() {
             return Ok(());
         }
 
         // Writing the marker causes another pass, in case an instance outside the batch has changed.
         // After a conflict, the conflicting change causes one.
-        let mut transition = Transition::default().set_projected(corrections).put_empty(marker_key, NO_LEASE);
-        for stored in batch {
-            transition = transition.if_unchanged(&stored.kv.key, Some(&stored.kv));
-        }
-        transition.commit(&self.primitives).await.map(drop)
+        step.touch(marker_key.to_vec(), NO_LEASE);
+        batch.iter().for_each(|stored| stored.require_unchanged(&mut step));
+        step.commit(&self.primitives).await.map(drop)
     }
 }
 

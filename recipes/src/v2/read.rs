@@ -2,14 +2,13 @@
 
 use std::iter::Peekable;
 
-use tenure_proto::etcdserverpb::request_op::Request;
-use tenure_proto::etcdserverpb::response_op::Response;
-use tenure_proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest};
+use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_proto::mvccpb::KeyValue;
 
 use super::node::{Action, Event, NODE_BYTES, Node, Stored};
 use super::path::{NODES, Path, TIMERS};
 use super::{Conflict, Error};
+use crate::reads::{Freshness, Reads};
 use crate::{Failure, Primitives};
 
 /// Pages of a listing start small, and grow while their values are small.
@@ -32,14 +31,10 @@ impl Lookup {
     pub async fn read(store: &impl Primitives, path: &Path) -> Result<Lookup, Error> {
         let mut lineage = path.lineage();
         let keys = [path.key(TIMERS)].into_iter().chain(lineage.iter().map(|path| path.key(NODES)));
-        let success = keys.map(|key| RequestOp { request: Some(Request::RequestRange(single(key))) });
-        let response = store.txn(TxnRequest { success: success.collect(), ..TxnRequest::default() }).await?;
+        let found = Reads::default().keys(keys).run(store, Freshness::Linearizable).await?;
 
-        let index = response.header.map_or(0, |header| header.revision);
-        let mut found = response.responses.into_iter().map(|op| match op.response {
-            Some(Response::ResponseRange(mut range)) => range.kvs.pop(),
-            _ => None,
-        });
+        let index = found.revision;
+        let mut found = found.into_singles();
         let timer = found.next().flatten();
         let existing: Vec<KeyValue> = found.map_while(|kv| kv).collect();
         let nearest = existing.last().map_or_else(|| Ok(Stored::root()), Stored::decode)?;

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use tenure_proto::etcdserverpb::request_op::Request;
 use tenure_proto::etcdserverpb::response_op::Response;
-use tenure_proto::etcdserverpb::{DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest};
+use tenure_proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest};
 
 use super::node::{Action, DIRECTORY_RECORD, Event, Record, Removal, Stored};
 use super::path::{MORTAL, NODES, Path, REMOVAL, SEQUENCE, TIMERS};
@@ -303,17 +303,10 @@ fn removal(mut step: Step, path: &Path, action: Action) -> TxnRequest {
     let removal =
         serde_json::to_vec(&Removal { action, path: path.clone() }).expect("a removal is valid JSON");
     step.put_bytes(REMOVAL, removal, NO_LEASE);
-
-    let mut txn = step.into_txn();
     for space in [NODES, MORTAL, TIMERS] {
-        let delete = DeleteRangeRequest {
-            key: path.key(space).into(),
-            range_end: path.end(space).into(),
-            prev_kv: false,
-        };
-        txn.success.push(RequestOp { request: Some(Request::RequestDeleteRange(delete)) });
+        step.delete_range((path.key(space), path.end(space)));
     }
-    txn
+    step.into_txn()
 }
 
 /// Runs a change of `path`, then revokes the leases that `timers` had before it, except `kept_lease`.

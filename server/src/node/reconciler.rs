@@ -9,7 +9,8 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tenure_proto::etcdserverpb::RangeRequest;
-use tenure_recipes::{Failure, Primitives, Root, lock};
+use tenure_recipes::pager::Pager;
+use tenure_recipes::{Failure, Root, lock};
 use tenure_state::{Delivery, Event, Interval, Key, Piece, Revision, WatchSpec};
 use tokio::sync::watch;
 
@@ -189,35 +190,23 @@ impl Reconciler {
     /// Scans all recipe keys, and opens a watch for later changes. Returns the watch and the work
     /// items for the scanned keys, or `None` on any error.
     async fn scan_and_watch(&self) -> Option<(WatchStream, WorkItems)> {
-        let (mut key, end) = Root::server().below(&[]);
+        let (key, end) = Root::server().below(&[]);
+        let mut pager = Pager::latest(RangeRequest {
+            key: key.clone().into(),
+            range_end: end.clone().into(),
+            limit: PAGE_SIZE,
+            keys_only: true,
+            ..RangeRequest::default()
+        });
         let mut items = WorkItems::default();
-        let mut first_revision = None;
-        loop {
-            let range = RangeRequest {
-                key: key.into(),
-                range_end: end.clone().into(),
-                limit: PAGE_SIZE,
-                keys_only: true,
-                // Only the first page needs a linearizable read. Later pages can only be newer.
-                serializable: first_revision.is_some(),
-                ..RangeRequest::default()
-            };
-            let page = self.store.range(range).await.ok()?;
-
-            first_revision = first_revision.or(page.header.map(|header| header.revision));
-            items.extend(page.kvs.iter().filter_map(|kv| Some((self.item_for_key(&kv.key)?, None))));
-            match page.kvs.last() {
-                // Appending a zero byte gives the smallest key after the last one.
-                Some(last) if page.more => key = [&last.key[..], &[0]].concat(),
-                Some(_) | None => break,
-            }
+        while let Some(page) = pager.next(&self.store).await.ok()? {
+            items.extend(page.iter().filter_map(|kv| Some((self.item_for_key(&kv.key)?, None))));
         }
 
         // Watch from the revision of the first page, so that no change during the scan is missed.
         let author = None;
         let stream = self.store.node.watches.open(author);
-        let (key, end) = Root::server().below(&[]);
-        let spec = WatchSpec::new(Interval::new(&key, &end), Revision(first_revision? + 1));
+        let spec = WatchSpec::new(Interval::new(&key, &end), Revision(pager.revision() + 1));
         stream.create(&spec).ok()?;
         Some((stream, items))
     }
