@@ -34,7 +34,7 @@ pub struct Overview {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Lock {
     record: Option<LockRecord>,
-    /// Ordered by token, as in a summary.
+    /// The holders by token, as in a summary, then by owner and by whether the key is that of an upgrade.
     holders: Map<(i64, Owner, bool), LockHolder>,
     /// The token of each holder key, which the event of its deletion lacks.
     tokens: Map<(Owner, bool), i64>,

@@ -205,7 +205,8 @@ async fn rust_resolver_outlasts_a_refusal() {
 
     member.run(&["--user=root:password-of-root", "auth", "enable"]);
     let refused = tokio::time::timeout(Duration::from_secs(60), resolver.changed()).await;
-    assert!(refused.unwrap().is_err());
+    let error = refused.unwrap().unwrap_err();
+    assert!(error.to_string().contains("user name is empty"), "{error}");
 
     member.run(&["--user=root:password-of-root", "auth", "disable"]);
     member.add("web", 1, &passing("a"), 600);

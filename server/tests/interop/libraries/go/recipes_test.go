@@ -128,7 +128,7 @@ func TestSTM(t *testing.T) {
 	}
 }
 
-func TestQueues(t *testing.T) {
+func TestQueue(t *testing.T) {
 	client, _ := connect(t)
 	queue := recipe.NewQueue(client, "queue")
 	for _, value := range []string{"a", "b"} {
@@ -139,6 +139,10 @@ func TestQueues(t *testing.T) {
 	second, err := queue.Dequeue()
 	must(t, err)
 	same(t, first+second, "ab")
+}
+
+func TestPriorityQueue(t *testing.T) {
+	client, _ := connect(t)
 	urgent := recipe.NewPriorityQueue(client, "priorities")
 	must(t, urgent.Enqueue("late", 2))
 	must(t, urgent.Enqueue("early", 1))
