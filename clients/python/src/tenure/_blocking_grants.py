@@ -14,7 +14,7 @@ from ._callbacks import threaded
 from ._clock import Duration, to_seconds
 from ._holder.acquisition import Acquisition
 from ._latch import schedule
-from ._loop import call, can_run, end_daemon_at_exit, run
+from ._loop import call, call_and_wait, can_run, end_daemon_at_exit, run
 from ._recipes.election import Retry
 from ._recipes.held import Block, Holding, enclosing, find_block, innermost
 from ._recipes.once import OnceResult, Run, check_function, check_result, trigger_of
@@ -198,8 +198,9 @@ class _Holding(Generic[_Grant]):
             raise
         finally:
             # A suspended generator ends its block in the garbage collector, in any thread and at any time.
-            if can_run():
-                run(block.acquisition.release("it was released", block.acquisition.runner))
+            grant = block.acquisition
+            if can_run() and not grant.session.is_inherited:
+                call_and_wait(grant.start_release, grant.ended, grant.end_timeout)
 
 
 class Lock(_Holding[Locked]):

@@ -130,3 +130,22 @@ def call(function: Callable[[], _Result]) -> _Result:
         return function()
 
     return run(work())
+
+
+def call_and_wait(function: Callable[[], object], done: Latch, timeout: float) -> None:
+    """Call a function on the loop, and wait up to `timeout` seconds for `done`.
+
+    This is cheaper than `run`, as it needs neither a task nor a timer. The caller must check `can_run`.
+    """
+    deliver = _threads.courier()
+    pending = threading.Lock()
+    pending.acquire()
+
+    def start() -> None:
+        function()
+        done.on_set(lambda _: deliver(pending.release))
+
+    _current(_THREAD).call_soon_threadsafe(start)
+    if not _threads.wait_in_steps(lambda step: pending.acquire(timeout=step), timeout):
+        # A busy loop may not even have called the function yet.
+        call(lambda: None)

@@ -216,21 +216,33 @@ class Acquisition(abc.ABC):
         """End the grant on the application's request. Another's block first gets time to stop."""
         if self.session.is_inherited:
             return
-        self.is_released |= bool(self.remaining)
-        self.loss.set(reason)
+        self._give_up(reason)
 
         if self.is_running and self.runner not in (None, caller):
             # If this wait is cancelled, the end of the block releases the grant.
             await wait_any(self.stopped, timeout=STOP_GRACE)
         await self.finish()
 
+    def start_release(self) -> None:
+        """End the grant of a block that has been left. `ended` tells when the server has confirmed that."""
+        self._give_up("it was released")
+        self.end()
+
+    def _give_up(self, reason: str) -> None:
+        self.is_released |= bool(self.remaining)
+        self.loss.set(reason)
+
+    @property
+    def end_timeout(self) -> float:
+        """Seconds for which the application waits for `ended`."""
+        patience = ATTEMPT_TIMEOUT + 1 if self.session.remaining else 1
+        return min(patience, self.cluster.options.timeout)
+
     async def finish(self) -> None:
         """End the acquisition, and wait briefly for the confirmation. Failures are only logged."""
         self.end()
         await self.stopped.wait()
-
-        patience = ATTEMPT_TIMEOUT + 1 if self.session.remaining else 1
-        await wait_any(self.ended, timeout=min(patience, self.cluster.options.timeout))
+        await wait_any(self.ended, timeout=self.end_timeout)
 
     def end(self) -> None:
         """End the acquisition in the background. Only `threads` may still run under its grant."""
