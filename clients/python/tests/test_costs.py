@@ -1,18 +1,34 @@
-"""The work of an acquisition must not grow with what the client holds besides."""
+"""The work of an acquisition is small, and must not grow with what the client holds besides."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import gc
+import sys
+from unittest import mock
 
 import pytest
-from support import count_steps
+from support import count_steps, eventually
 
 import tenure
 from tenure import Client, Deadlock, aio
+from tenure._loop import call
 from tenure._recipes.held import _Link
 from tenure.testing import FakeServer
+
+
+def test_a_blocking_lock_needs_two_tasks_and_no_timer(endpoints: str, name: str) -> None:
+    def count(method: str) -> int:
+        with mock.patch.object(loop, method, wraps=getattr(loop, method)) as spy, db.lock(name):
+            pass
+        return spy.call_count
+
+    loop = call(asyncio.get_running_loop)
+    with Client(endpoints.split(",")[0], ttl=300) as db:
+        # Background work adds to some counts.
+        eventually(lambda: count("create_task") == (2 if sys.version_info >= (3, 11) else 3))
+        eventually(lambda: count("call_at") == 0)
 
 
 def test_an_acquisition_does_not_visit_the_other_grants(endpoints: str, name: str) -> None:

@@ -14,7 +14,7 @@ from typing import Any, cast
 from .. import _threads
 from .._latch import Interrupted, Latch, unless
 from .options import Address
-from .patience import Patience, awake
+from .patience import Countdown, Patience, awake
 
 #: Unread bytes above which a connection stops reading. Also the limit of a response head.
 _UNREAD_MAX = 1 << 20
@@ -138,7 +138,8 @@ class Connection(asyncio.BufferedProtocol):
         self._buffer = memoryview(bytearray(1 << 16))
         self._received = bytearray()
         self._body = bytearray()
-        self._woken = asyncio.Event()
+        self._woken: asyncio.Future[None] | None = None
+        self._silence = Countdown()
         self._is_paused = False
         self._failure = ""
         self._rejection: Rejected | None = None
@@ -179,7 +180,7 @@ class Connection(asyncio.BufferedProtocol):
 
     def buffer_updated(self, count: int) -> None:
         self._received += self._buffer[:count]
-        self._woken.set()
+        self._wake()
         if len(self._received) > _UNREAD_MAX and self._transport is not None and not self._is_paused:
             self._is_paused = True
             self._transport.pause_reading()
@@ -190,7 +191,8 @@ class Connection(asyncio.BufferedProtocol):
         transport = self._transport
         self._transport = None
         if not self._loop.is_closed():
-            self._woken.set()
+            self._wake()
+            self._silence.close()
             if transport is not None:
                 transport.abort()
 
@@ -295,14 +297,20 @@ class Connection(asyncio.BufferedProtocol):
             raise self._rejection or Broken(self._failure)
 
         before = len(self._received)
-        self._woken.clear()
         if self._is_paused:
             self._is_paused = False
             self._transport.resume_reading()
 
         timeout = max(min(self.patience, self.deadline - awake()), 0)
-        with Patience(timeout) as timed_out:
-            timed_out.on_set(lambda _: self._woken.set())
-            await self._woken.wait()
+        self._woken = self._loop.create_future()
+        self._silence.start(timeout, self._wake)
+        try:
+            await self._woken
+        finally:
+            self._silence.stop()
         if len(self._received) == before and not self._failure:
             raise Silent(f"no response within {timeout:.1f} s")
+
+    def _wake(self) -> None:
+        if self._woken is not None and not self._woken.done():
+            self._woken.set_result(None)
