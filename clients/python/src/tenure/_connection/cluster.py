@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import contextvars
 import math
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Coroutine, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Coroutine, Iterator, Mapping
 from typing import Any, Callable, NamedTuple, TypeVar
 
 from .. import _clock
@@ -441,7 +441,7 @@ class Cluster:
     def _have_all_failed(self, faults: dict[Pool, Fault]) -> bool:
         return bool(faults) and all(member in faults for member in self._members.all())
 
-    def _decode(self, timeline: Timeline, status: int, headers: Message, body: bytes) -> Message:
+    def _decode(self, timeline: Timeline, status: int, headers: Mapping[str, str], body: bytes) -> Message:
         """Return a response, or one message of a stream, only if it belongs to `timeline`."""
         message = decode(status, headers, body)
 

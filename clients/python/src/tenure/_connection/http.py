@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import ipaddress
 import math
 import re
 import socket
 import ssl
-from typing import Any, cast
+from collections.abc import Mapping
+from typing import Any, NamedTuple, cast
 
 from .. import _threads
 from .._latch import Interrupted, Latch, unless
@@ -128,6 +130,32 @@ async def resolve(host: str, may_block: bool = True) -> list[str]:
     return found
 
 
+class _Head(NamedTuple):
+    status: int
+    headers: Mapping[str, str]
+    #: Bytes of the body: 0 if it is chunked, and infinite if it ends with the connection.
+    length: float
+    is_chunked: bool
+    keeps_alive: bool
+
+
+# Responses to the same method mostly have the same head.
+@functools.lru_cache(maxsize=16)
+def _parse_head(head: bytes) -> _Head:
+    """Raise `ValueError` if the head is not HTTP."""
+    first, *lines = head.decode("latin-1").lower().split("\r\n")
+    headers = {name: value.strip() for name, _, value in (line.partition(":") for line in lines)}
+    is_chunked = "chunked" in headers.get("transfer-encoding", "")
+    declared = "0" if is_chunked else headers.get("content-length")
+    length = math.inf if declared is None else int(declared)
+    if not first.startswith("http/1.") or length < 0:
+        raise ValueError
+
+    status = int(first[9:12])
+    closes = first.startswith("http/1.0") or "close" in headers.get("connection", "")
+    return _Head(status, headers, length, is_chunked, status >= 200 and not closes)
+
+
 class Connection(asyncio.BufferedProtocol):
     """One connection, which carries one request at a time."""
 
@@ -148,7 +176,7 @@ class Connection(asyncio.BufferedProtocol):
         self._is_chunked = False
         self._keeps_alive = True
         #: The headers of the latest response, in lower case.
-        self.headers: dict[str, str] = {}
+        self.headers: Mapping[str, str] = {}
         #: Seconds without data after which reading raises `Silent`.
         self.patience = 0.0
         #: Time of `awake` after which reading raises `Silent` even if data still arrives.
@@ -207,13 +235,18 @@ class Connection(asyncio.BufferedProtocol):
         while status < 200:
             head = self._take(await self._find(b"\r\n\r\n"))
             try:
-                status = self._parse_head(head.decode("latin-1").lower())
+                status, self.headers, self._left, self._is_chunked, self._keeps_alive = _parse_head(head)
             except ValueError:
                 raise Broken(f"the response is not HTTP: {head[:40]!r}") from None
         return status
 
     async def read_all(self) -> bytes:
         """Return the whole body."""
+        # A short one usually arrives with its head.
+        if self._left == len(self._received) and not (self._is_chunked or self._body):
+            self._left = 0
+            return self._take(len(self._received))
+
         while await self._read_more():
             pass
         body = bytes(self._body)
@@ -231,21 +264,6 @@ class Connection(asyncio.BufferedProtocol):
         line = bytes(self._body[:end])
         del self._body[: end + 1]
         return line
-
-    def _parse_head(self, head: str) -> int:
-        first, *lines = head.split("\r\n")
-        headers = {name: value.strip() for name, _, value in (line.partition(":") for line in lines)}
-        self.headers = headers
-        self._is_chunked = "chunked" in headers.get("transfer-encoding", "")
-        length = "0" if self._is_chunked else headers.get("content-length")
-        self._left = math.inf if length is None else int(length)
-        if not first.startswith("http/1.") or self._left < 0:
-            raise ValueError
-
-        status = int(first[9:12])
-        closes = first.startswith("http/1.0") or "close" in headers.get("connection", "")
-        self._keeps_alive = status >= 200 and not closes
-        return status
 
     async def _read_more(self) -> bool:
         """Append to the body. Return false at its end."""

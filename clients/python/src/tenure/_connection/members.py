@@ -25,6 +25,7 @@ class Members:
         self._options = options
         #: A pool outlives its address, as it may still have connections.
         self._pools: dict[Host, list[Pool]] = {Host(address, spawn): [] for address in options.addresses}
+        self._first_host = next(iter(self._pools))
         #: The member that receives all new requests.
         self.current = self.all()[0]
         #: Successful calls since the last move.
@@ -51,7 +52,7 @@ class Members:
     @property
     def may_be_several(self) -> bool:
         """Whether there may be another member than the current one."""
-        return len(self._pools) > 1 or len(next(iter(self._pools)).ips) != 1
+        return len(self._pools) > 1 or len(self._first_host.ips) != 1
 
     @property
     def has_choice(self) -> bool:

@@ -10,7 +10,7 @@ from .timeline import Timeline
 
 #: Stands for the token of a client that logged in while authentication was disabled.
 AUTH_DISABLED = "authentication disabled"
-_JSON = json.JSONEncoder(separators=(",", ":"))
+_JSON = json.JSONEncoder(separators=(",", ":"), check_circular=False)
 
 
 def encode(

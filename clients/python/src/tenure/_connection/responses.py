@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Mapping
 from typing import Any
 
 from ..errors import Compacted, Error, Lost, Refused, Stale
@@ -12,6 +13,7 @@ from .hints import HERE, LOGIN, NEVER, Hint, infer_from_error, infer_from_page, 
 #: A decoded JSON object, as a request or a response.
 Message = dict[str, Any]
 
+_JSON = json.JSONDecoder()
 #: Codes of gRPC.
 _NOT_FOUND, _FAILED_PRECONDITION, _OUT_OF_RANGE = 5, 9, 11
 
@@ -73,7 +75,7 @@ def revision_of(response: Message) -> int:
     return int(response.get("header", {}).get("revision", 0))
 
 
-def decode(status: int, headers: Message, body: bytes) -> Message:
+def decode(status: int, headers: Mapping[str, str], body: bytes) -> Message:
     """Return a response or one message of a stream. Raise the error that it stands for, if any."""
     try:
         return _interpret(status, headers, body)
@@ -82,8 +84,8 @@ def decode(status: int, headers: Message, body: bytes) -> Message:
         raise _proxy_error(status, headers, body) from None
 
 
-def _interpret(status: int, headers: Message, body: bytes) -> Message:
-    message = json.loads(body)
+def _interpret(status: int, headers: Mapping[str, str], body: bytes) -> Message:
+    message = _JSON.decode(body.decode())
     failure = message["error"] if isinstance(message.get("error"), dict) else message
     if status != 200 or failure is not message:
         is_grpc = failure.get("code", failure.get("grpc_code")) in range(1, 17)
@@ -109,7 +111,7 @@ def _follow(hint: Hint, refusal: Error) -> Exception:
     return Fault(str(refusal), hint.may_be_done, stays=hint.retry == HERE)
 
 
-def _proxy_error(status: int, headers: Message, body: bytes) -> Exception:
+def _proxy_error(status: int, headers: Mapping[str, str], body: bytes) -> Exception:
     words = re.sub(r"<[^>]*>", " ", body[:400].decode(errors="replace")).split()
     text = f"HTTP status {status}: {' '.join(words)[:200]}"
     if status == 413:
@@ -119,7 +121,7 @@ def _proxy_error(status: int, headers: Message, body: bytes) -> Exception:
     return _follow(infer_from_page(status), PageRefusal(text))
 
 
-def _error_of(told: Message, headers: Message) -> Exception:
+def _error_of(told: Message, headers: Mapping[str, str]) -> Exception:
     code, text = int(told.get("code") or told.get("grpc_code") or 0), str(told.get("message", ""))
     details = told.get("details") or [{}]
     reason = str(details[0].get("reason", ""))

@@ -70,13 +70,12 @@ class SilenceDetector:
         elif duration < self.pace.patience:
             self._passed.pop(member, None)
 
-    @contextlib.contextmanager
-    def watch(self, member: Pool, waits: bool = False) -> Iterator[None]:
+    def watch(self, member: Pool, waits: bool = False) -> contextlib.AbstractContextManager[None]:
         """Enclose an attempt, which needs a task only once it is overdue. `waits`: for a grant."""
-        if not self._members.has_choice:
-            yield
-            return
+        return self._watch(member, waits) if self._members.has_choice else contextlib.nullcontext()
 
+    @contextlib.contextmanager
+    def _watch(self, member: Pool, waits: bool) -> Iterator[None]:
         tasks: list[asyncio.Task[None]] = []
         try:
             with Patience(self.pace.patience) as overdue:

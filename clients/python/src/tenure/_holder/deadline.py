@@ -11,7 +11,7 @@ subtracts the possible clock drift, therefore always stops first.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 #: The server's clock may run faster than this one by this share. Real clocks differ by less than 1/1000.
 _DRIFT = 1 / 20
@@ -28,6 +28,12 @@ class Deadline:
     sent: float
     #: Longest recent response time.
     round_trip: float
+    #: Time by which the work that the lease protects must have stopped. Every check of a grant reads it.
+    stop_at: float = field(init=False)
+
+    def __post_init__(self) -> None:
+        margin = min(max(_MARGIN_MIN, self.round_trip * 2), self.ttl / 4)
+        object.__setattr__(self, "stop_at", self.sent + self.ttl - self.ttl * _DRIFT - margin)
 
     @staticmethod
     def confirmed(ttl: float, sent: float, received: float) -> Deadline:
@@ -52,12 +58,6 @@ class Deadline:
         """
         limit = min(max((self.stop_at - now) / 3, self.ttl / 12), self.ttl / 6)
         return min(max(limit, self.round_trip * 2), self.ttl / 3)
-
-    @property
-    def stop_at(self) -> float:
-        """Time by which the work that the lease protects must have stopped."""
-        margin = min(max(_MARGIN_MIN, self.round_trip * 2), self.ttl / 4)
-        return self.sent + self.ttl - self.ttl * _DRIFT - margin
 
     @property
     def end_at(self) -> float:

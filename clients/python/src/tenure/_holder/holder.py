@@ -362,9 +362,13 @@ def describe_end(what: str, end: Message) -> str:
 
 def with_identity(labels: Mapping[str, str]) -> dict[str, str]:
     """Add the labels by which operators find this process, as far as there is room."""
+    identity = _identity(os.getpid())
+    if len(labels) + len(identity) <= _LABELS_MAX:
+        return {**identity, **labels}
+
     merged = dict(labels)
-    for name, value in _identity(os.getpid()).items():
-        if value and len(merged) < _LABELS_MAX:
+    for name, value in identity.items():
+        if len(merged) < _LABELS_MAX:
             merged.setdefault(name, value)
     return merged
 
@@ -374,4 +378,5 @@ def _identity(process: int) -> dict[str, str]:
     # Without the arguments, which may contain secrets.
     command = os.path.basename(sys.argv[0]) if sys.argv else ""
     command = command.encode(errors="replace")[:_LABEL_BYTES_MAX].decode(errors="ignore")
-    return {"host": socket.gethostname(), "pid": str(process), "command": command}
+    labels = {"host": socket.gethostname(), "pid": str(process), "command": command}
+    return {name: value for name, value in labels.items() if value}

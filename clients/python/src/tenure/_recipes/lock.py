@@ -7,7 +7,7 @@ import contextlib
 import copy
 import inspect
 import math
-import secrets
+import os
 from collections.abc import Awaitable, Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Callable, TypeVar, Union, cast
@@ -215,7 +215,7 @@ class _LockAcquisition(Acquisition):
     def __init__(self, lock: Lock, session: HolderSession, around: Iterable[Acquisition]) -> None:
         super().__init__(lock._scopes, session, f"lock {', '.join(lock.names)}")
         self._lock: Lock = lock
-        self._owner: str = secrets.token_hex(8)
+        self._owner: str = os.urandom(8).hex()
         self._identity = {"session_id": session.id, "owner_id": self._owner}
         self._outer = around
 
