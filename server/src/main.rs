@@ -73,7 +73,7 @@ fn run(config: Config, warnings: &[String]) -> ExitCode {
     let supervisor = Supervisor::new(std::env::var_os("NOTIFY_SOCKET"));
     match serve::run(config, &supervisor) {
         Ok(()) => {
-            logging::flush();
+            logging::close();
             ExitCode::SUCCESS
         }
         Err(

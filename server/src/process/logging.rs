@@ -12,12 +12,12 @@ use std::fs::{File, OpenOptions, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Subscriber};
+use tracing_appender::non_blocking::NonBlocking;
 use tracing_subscriber::Layer;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::format::Writer;
@@ -27,8 +27,8 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt;
 
-use queue::{Queue, Tee};
-pub use queue::{dropped_lines, flush};
+use queue::Tee;
+pub use queue::{close, dropped_lines};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settings {
@@ -62,22 +62,14 @@ pub enum Error {
     OpenAudit { path: PathBuf, source: io::Error },
     #[error("logging is already initialized in this process")]
     AlreadyStarted,
-    #[error("cannot start the logging thread: {0}; raise the task limit")]
-    Thread(io::Error),
 }
 
 /// Sends this process's events to the outputs. Must be called once, before the first event.
 pub fn start(settings: &Settings) -> Result<(), Error> {
-    let mut queues = Vec::new();
-    for output in &settings.outputs {
-        let mut sink = open(output)?;
-        // There is nowhere to report that the log cannot be written.
-        let write = move |line: &[u8]| drop(sink.write_all(line));
-        let queue = Queue::start(write).map_err(Error::Thread)?;
-        queues.push(queue);
-    }
+    let queues = settings.outputs.iter().map(|output| open(output).map(queue::start));
+    let tee = Tee(queues.collect::<Result<_, _>>()?);
 
-    let base_layer = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(Arc::new(Tee(queues)));
+    let base_layer = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(move || tee.clone());
     let layer = match settings.format {
         Format::Json => base_layer.event_format(JsonLine).boxed(),
         Format::Console => base_layer.compact().boxed(),
@@ -114,15 +106,16 @@ impl FatalLogger {
         FatalLogger { format, outputs: vec![Output::Stderr] }
     }
 
-    /// Logs the reason why the process is exiting.
+    /// Logs the reason why the process is exiting, after the lines that are still queued.
     pub fn log(&self, reason: &str) {
+        close();
         match self.format {
             Format::Json => self.write(&json_line("fatal", reason, &[])),
             Format::Console => self.write(&format!("tenured: {reason}\n")),
         }
     }
 
-    /// Reports panics in the log's format, after the lines that are still queued.
+    /// Reports panics in the log's format.
     pub fn report_panics(self) {
         std::panic::set_hook(Box::new(move |panic| {
             let reason = panic.payload_as_str().unwrap_or("non-string panic payload");
@@ -137,13 +130,18 @@ impl FatalLogger {
                 fields.push(("stacktrace", backtrace.to_string()));
             }
 
+            // In a debug build, the process may outlive the panic and still needs its log.
+            if cfg!(panic = "abort") {
+                close();
+            }
+
             let message = format!("internal error: {reason}; please report this bug");
             match self.format {
                 Format::Json => self.write(&json_line("panic", &message, &fields)),
                 Format::Console => {
                     let fields: String =
                         fields.iter().map(|(key, value)| format!(" {key}={value}")).collect();
-                    self.log(&format!("panicked: {message}{fields}"));
+                    self.write(&format!("tenured: panicked: {message}{fields}\n"));
                 }
             }
         }));
@@ -152,25 +150,15 @@ impl FatalLogger {
     /// Writes `line` to every output. Uses a thread per output where possible, so that a blocked
     /// output cannot prevent the process from exiting.
     fn write(&self, line: &str) {
-        // Earlier lines must appear before this one.
-        flush();
-
         for output in self.outputs.clone() {
             // If an output cannot be written, the others and the exit code still report the
             // failure.
-            let write = move |line: &[u8]| {
-                if let Ok(mut sink) = open(&output) {
-                    let _ = sink.write_all(line);
-                }
-            };
-            let is_queued = Queue::start(write.clone()).is_ok_and(|queue| queue.push(line.as_bytes()));
-            if !is_queued {
-                write(line.as_bytes());
+            let line = line.to_owned();
+            let write = move || drop(open(&output).map(|mut sink| sink.write_all(line.as_bytes())));
+            if queue::run_before_exit(write.clone()).is_err() {
+                write();
             }
         }
-
-        // The process may exit as soon as this function returns.
-        flush();
     }
 }
 
@@ -183,19 +171,14 @@ pub fn read_secret(path: &Path) -> io::Result<Vec<u8>> {
 /// copying and truncating it, or by renaming it before [`reopen_files`].
 #[derive(Clone, Debug)]
 pub struct AuditLog {
-    queue: Arc<Queue>,
+    queue: NonBlocking,
 }
 
 impl AuditLog {
     pub fn open(path: &Path) -> Result<AuditLog, Error> {
-        let mut file =
+        let file =
             LogFile::open(path, PRIVATE).map_err(|source| Error::OpenAudit { path: path.into(), source })?;
-        let queue = Queue::start(move |line| {
-            if let Err(error) = file.write_all(line) {
-                AuditLog::report_failure(&error, &String::from_utf8_lossy(line));
-            }
-        });
-        Ok(AuditLog { queue: queue.map_err(Error::Thread)? })
+        Ok(AuditLog { queue: queue::start(file) })
     }
 
     /// Writes an entry, which must be an object with fields, and adds the current time.
@@ -206,8 +189,11 @@ impl AuditLog {
         // The timestamp must come first, so it is inserted after the entry's opening brace.
         let line = format!(r#"{{"ts":"{timestamp}",{}"#, &entry[1..]) + "\n";
 
-        let is_queued = self.queue.push(line.as_bytes());
-        if !is_queued {
+        // The count may also rise for a concurrent entry. This one is then in both logs.
+        let counter = self.queue.error_counter();
+        let dropped = counter.dropped_lines();
+        let _ = self.queue.clone().write(line.as_bytes());
+        if counter.dropped_lines() > dropped {
             AuditLog::report_failure(&"the write queue is full", &line);
         }
     }
@@ -328,7 +314,12 @@ impl Write for LogFile {
     /// Writes a whole line, which is never split between two files.
     fn write_all(&mut self, line: &[u8]) -> io::Result<()> {
         self.reopen_if_requested();
-        self.file.write_all(line)
+        self.file.write_all(line).inspect_err(|error| {
+            // Only the audit log is private. A failure of the server log cannot be reported.
+            if self.mode == PRIVATE {
+                AuditLog::report_failure(error, &String::from_utf8_lossy(line));
+            }
+        })
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -429,7 +420,7 @@ fn short_source_path(file: &str) -> &str {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use std::sync::Mutex;
+    use std::sync::{Arc, Mutex};
 
     use super::*;
 

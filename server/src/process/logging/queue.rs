@@ -1,96 +1,34 @@
-//! Writes lines on one thread per output, so that a full pipe or a hung disk blocks no caller.
+//! Gives each output a lossy writer of `tracing-appender`, so that a full pipe or a hung disk blocks
+//! no caller.
 
-use std::collections::VecDeque;
 use std::io::{self, Write};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::Mutex;
+use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder, WorkerGuard};
 
-/// Size of the unwritten lines of an output, in bytes, from which further lines are dropped.
-const BYTES_MAX: usize = 8 << 20;
+/// Number of unwritten lines of an output, from which further lines are dropped.
+const LINES_MAX: usize = 20_000;
 /// Maximum time that the end of the process waits for an output.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-static QUEUES: Mutex<Vec<Arc<Queue>>> = Mutex::new(Vec::new());
-static DROPPED: AtomicU64 = AtomicU64::new(0);
+static QUEUES: Mutex<Vec<(NonBlocking, WorkerGuard)>> = Mutex::new(Vec::new());
 
-/// The unwritten lines of one output.
-#[derive(Debug, Default)]
-pub(super) struct Queue {
-    state: Mutex<State>,
-    changed: Condvar,
-}
-
-#[derive(Debug, Default)]
-struct State {
-    lines: VecDeque<Vec<u8>>,
-    /// Includes the line that is being written.
-    bytes: usize,
-    /// Number of dropped lines that are not reported yet.
-    dropped: u64,
-}
-
-impl Queue {
-    /// Starts a thread that passes each line to `write`, until the process ends.
-    pub fn start(write: impl FnMut(&[u8]) + Send + 'static) -> io::Result<Arc<Queue>> {
-        let queue = Arc::new(Queue::default());
-        let worker = queue.clone();
-        std::thread::Builder::new().name("logging".to_owned()).spawn(move || worker.run(write))?;
-
-        QUEUES.lock().push(queue.clone());
-        Ok(queue)
-    }
-
-    /// Adds a line. Returns false if it was dropped.
-    pub fn push(&self, line: &[u8]) -> bool {
-        let mut state = self.state.lock();
-        if state.bytes >= BYTES_MAX {
-            state.dropped += 1;
-            DROPPED.fetch_add(1, Ordering::Relaxed);
-            return false;
-        }
-
-        state.bytes += line.len();
-        state.lines.push_back(line.to_vec());
-        drop(state);
-        self.changed.notify_all();
-        true
-    }
-
-    /// Passes the queued lines to `write` in order, and warns about dropped ones. Never returns.
-    fn run(&self, mut write: impl FnMut(&[u8])) {
-        loop {
-            let mut state = self.state.lock();
-            self.changed.wait_while(&mut state, |state| state.lines.is_empty());
-            let line = state.lines.pop_front().expect("the queue is not empty after the wait");
-            // Reports dropped lines only once the queue has space for the warning itself.
-            let has_recovered = state.bytes < BYTES_MAX / 2;
-            let dropped = if has_recovered { std::mem::take(&mut state.dropped) } else { 0 };
-            drop(state);
-
-            write(&line);
-            if dropped > 0 {
-                tracing::warn!(dropped, "dropped log lines because an output was blocked");
-            }
-
-            // The line counts as queued until it is written, so that `flush` waits for it.
-            self.state.lock().bytes -= line.len();
-            self.changed.notify_all();
-        }
-    }
+/// Starts a thread that passes each line to `output.write_all`, until [`close`].
+pub(super) fn start(output: impl Write + Send + 'static) -> NonBlocking {
+    let builder = NonBlockingBuilder::default().buffered_lines_limit(LINES_MAX).thread_name("logging");
+    let (queue, guard) = builder.finish(output);
+    QUEUES.lock().push((queue.clone(), guard));
+    queue
 }
 
 /// Passes each line to all queues.
-pub(super) struct Tee(pub Vec<Arc<Queue>>);
+#[derive(Clone)]
+pub(super) struct Tee(pub Vec<NonBlocking>);
 
-impl Write for &Tee {
+impl Write for Tee {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        for queue in &self.0 {
-            queue.push(line);
-        }
-        Ok(line.len())
+        self.0.iter_mut().try_for_each(|queue| queue.write_all(line)).map(|()| line.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -98,45 +36,59 @@ impl Write for &Tee {
     }
 }
 
-/// Blocks until all lines are written, at most for two seconds per output.
-pub fn flush() {
-    let queues = QUEUES.lock().clone();
-    for queue in queues {
-        queue.changed.wait_while_for(&mut queue.state.lock(), |state| state.bytes > 0, FLUSH_TIMEOUT);
+/// Writes the queued lines before the process exits. Later lines are lost.
+pub fn close() {
+    let queues = std::mem::take(&mut *QUEUES.lock());
+    for (_, guard) in queues {
+        // The guard of a full queue prints to standard output, which may be blocked too.
+        let _ = run_before_exit(|| drop(guard));
     }
 }
 
-/// Passes an empty line to each idle output, so that it acts on a request to reopen its file.
+/// Runs `task` on a thread, and waits at most [`EXIT_TIMEOUT`] for it. Fails if no thread starts.
+pub(super) fn run_before_exit(task: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    let (finish, finished) = std::sync::mpsc::sync_channel(1);
+    std::thread::Builder::new().spawn(move || {
+        task();
+        finish.send(())
+    })?;
+    let _ = finished.recv_timeout(EXIT_TIMEOUT);
+    Ok(())
+}
+
+/// Passes an empty line to each output, so that it acts on a request to reopen its file.
 pub(super) fn wake_all() {
-    for queue in QUEUES.lock().iter() {
-        let mut state = queue.state.lock();
-        if state.lines.is_empty() {
-            state.lines.push_back(Vec::new());
-            queue.changed.notify_all();
-        }
+    for (queue, _) in QUEUES.lock().iter_mut() {
+        let _ = queue.write(&[]);
     }
 }
 
 /// Returns the number of lines that were dropped because an output was blocked.
 pub fn dropped_lines() -> u64 {
-    DROPPED.load(Ordering::Relaxed)
+    QUEUES.lock().iter().map(|(queue, _)| queue.error_counter().dropped_lines() as u64).sum()
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io::{BufRead, BufReader};
+
     use super::*;
 
     #[test]
     fn blocked_output_drops_and_counts_lines_then_recovers_in_order() {
-        let (output, written) = std::sync::mpsc::sync_channel(0);
-        let queue = Queue::start(move |line| output.send(line[0]).unwrap()).unwrap();
+        let (pipe, output) = io::pipe().unwrap();
+        let mut queue = start(output);
 
-        let accepted = [0, 1, 2, 3, 4, 5].map(|number| queue.push(&vec![number; BYTES_MAX / 4]));
-        assert_eq!(accepted, [true, true, true, true, false, false]);
-        assert_eq!(dropped_lines(), 2);
+        let mut accepted = 0;
+        while dropped_lines() == 0 {
+            queue.write_all(format!("{accepted}\n").as_bytes()).unwrap();
+            accepted += 1 - dropped_lines();
+        }
+        assert!(accepted >= LINES_MAX as u64, "{accepted}");
 
-        assert!(written.iter().take(4).eq(0..4));
-        assert!(queue.push(&[6]));
-        assert_eq!(written.recv(), Ok(6));
+        let mut lines = BufReader::new(pipe).lines().map(Result::unwrap);
+        assert!(lines.by_ref().take(accepted as usize).eq((0..accepted).map(|number| number.to_string())));
+        queue.write_all(b"later\n").unwrap();
+        assert_eq!(lines.next().unwrap(), "later");
     }
 }
