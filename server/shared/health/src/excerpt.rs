@@ -1,6 +1,5 @@
 //! Extracts the start of a failing HTTP response's body, which usually says what is wrong.
 
-use httparse::Status;
 use tenure_proto::tenure::v1::HealthCheck;
 
 /// Maximum length of an excerpt, in characters.
@@ -12,9 +11,12 @@ const PUBLIC_HEADERS: [&str; 3] = ["accept", "host", "user-agent"];
 
 /// Returns the start of the body as one line, or `None` if it is empty or binary. Error pages often
 /// quote the request, so the values of its headers and of `query` are masked.
-pub(crate) fn excerpt(response: &[u8], check: &HealthCheck, query: &str) -> Option<String> {
-    let body = body(response).filter(|body| !body.contains(&0))?;
-    let body = String::from_utf8_lossy(&body);
+pub(crate) fn excerpt(body: &[u8], check: &HealthCheck, query: &str) -> Option<String> {
+    if body.contains(&0) {
+        return None;
+    }
+
+    let body = String::from_utf8_lossy(body);
     let words = body.split(|character: char| character.is_whitespace() || character.is_control());
     let text = words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ");
 
@@ -44,31 +46,4 @@ fn secrets<'a>(check: &'a HealthCheck, query: &'a str) -> Vec<&'a str> {
     let in_headers = headers.flat_map(|(_, value)| value.split([' ', '\t', ',', ';', '=']));
     let in_query = query.split('&').map(|pair| pair.split_once('=').map_or(pair, |(_, value)| value));
     in_headers.chain(in_query).filter(|secret| secret.len() >= SECRET_BYTES_MIN).collect()
-}
-
-/// Returns as much of the final response's body as has arrived.
-fn body(mut input: &[u8]) -> Option<Vec<u8>> {
-    loop {
-        let mut headers = [httparse::EMPTY_HEADER; 64];
-        let mut response = httparse::Response::new(&mut headers);
-        let Ok(Status::Complete(head_length)) = response.parse(input) else { return None };
-        input = &input[head_length..];
-
-        if response.code >= Some(200) {
-            let is_chunked =
-                response.headers.iter().any(|header| header.name.eq_ignore_ascii_case("transfer-encoding"));
-            return Some(if is_chunked { join_chunks(input) } else { input.to_vec() });
-        }
-    }
-}
-
-fn join_chunks(mut input: &[u8]) -> Vec<u8> {
-    let mut body = Vec::new();
-    while let Ok(Status::Complete((start, size @ 1..))) = httparse::parse_chunk_size(input) {
-        let rest = &input[start..];
-        let (chunk, rest) = rest.split_at(rest.len().min(usize::try_from(size).unwrap_or(usize::MAX)));
-        body.extend_from_slice(chunk);
-        input = rest.strip_prefix(b"\r\n").unwrap_or_default();
-    }
-    body
 }

@@ -62,7 +62,7 @@ async fn http_status_determines_health_without_redirects() {
 
     let many_headers = format!("HTTP/1.1 200 OK\r\n{}\r\n", "x: y\r\n".repeat(100));
     for passing in
-        ["HTTP/1.1 204 No Content\r\n\r\n", "HTTP/1.1 100 Continue\r\n\r\nHTTP/1.0 200\r\n", &many_headers]
+        ["HTTP/1.1 204 No Content\r\n\r\n", "HTTP/1.1 100 Continue\r\n\r\nHTTP/1.0 200\n\n", &many_headers]
     {
         assert_eq!(verdict(passing).await, Verdict::PASSING);
     }
@@ -76,7 +76,8 @@ async fn http_status_determines_health_without_redirects() {
     for (invalid, reason) in [
         ("", "without a response"),
         ("SSH-2.0-x\r\n", "invalid HTTP response"),
-        ("HTTP/1.1 099 x\r\n", "no status"),
+        ("HTTP/1.1 099 x\r\n\r\n", "invalid HTTP response"),
+        ("HTTP/1.1 200 OK\r\n", "within its headers"),
     ] {
         let verdict = verdict(invalid).await;
         assert!(verdict.health == Health::Critical && verdict.reason.contains(reason), "{verdict:?}");
@@ -109,7 +110,7 @@ async fn request_has_the_server_name_and_headers_of_the_check() {
     check.headers = [("User-Agent".into(), "probe".into()), ("X-Token".into(), "a b".into())].into();
 
     let (_, request) = exchange(&check, "HTTP/1.1 200 OK\r\n\r\n").await;
-    let headers = "host: db.example:PORT\r\nUser-Agent: probe\r\nX-Token: a b\r\nconnection: close";
+    let headers = "Host: db.example:PORT\r\nUser-Agent: probe\r\nX-Token: a b\r\nConnection: close";
     assert_eq!(request, format!("GET /healthz HTTP/1.1\r\n{headers}\r\n\r\n"));
 }
 
