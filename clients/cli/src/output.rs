@@ -17,6 +17,7 @@ use std::os::fd::AsFd;
 
 use clap::{Args, ValueEnum};
 use serde_json::{Map, Value};
+use tabwriter::TabWriter;
 use tokio::io::Interest;
 use tokio::net::unix::pipe::Sender;
 use tokio::sync::Notify;
@@ -98,52 +99,24 @@ pub fn print_all(
     }
 }
 
-/// Returns a table with a header. Each column is as wide as its widest cell, and two spaces
-/// separate columns.
+/// Size of a cell, in bytes, beyond which it is printed whole but widens no column.
+const ALIGNED_BYTES_MAX: usize = 1_024;
+
+/// Returns a table, whose `header` may be empty. Each column is as wide as its widest cell, and two
+/// spaces separate columns.
 pub fn format_table(header: &[&str], rows: Vec<Vec<String>>) -> String {
-    Columns::default().format_rows(Some(header), rows)
-}
-
-/// Maximum width to which cells are padded. Longer cells are printed whole.
-const COLUMN_WIDTH_MAX: usize = 1_024;
-
-/// The column widths of a table that is printed in parts.
-#[derive(Default)]
-pub struct Columns {
-    widths: Vec<usize>,
-}
-
-impl Columns {
-    /// Formats the next rows of the table. Columns grow to fit the cells and never shrink.
-    pub fn format_rows(&mut self, header: Option<&[&str]>, rows: Vec<Vec<String>>) -> String {
-        let mut escaped_rows: Vec<Vec<String>> = Vec::new();
-        if let Some(titles) = header {
-            escaped_rows.push(titles.iter().map(|title| escape(title)).collect());
-        }
-        for row in rows {
-            escaped_rows.push(row.iter().map(|cell| escape(cell)).collect());
-        }
-
-        for row in &escaped_rows {
-            self.widen_to_fit(row);
-        }
-        let lines: Vec<String> = escaped_rows.iter().map(|row| self.pad_row(row)).collect();
-        lines.join("\n")
+    let titles = (!header.is_empty()).then(|| header.iter().map(|title| (*title).to_owned()).collect());
+    let mut text = String::new();
+    for row in titles.into_iter().chain(rows) {
+        let cells: Vec<String> = row.iter().map(|cell| escape(cell)).collect();
+        let is_aligned = cells.iter().rev().skip(1).all(|cell| cell.len() <= ALIGNED_BYTES_MAX);
+        text += &(cells.join(if is_aligned { "\t" } else { "  " }) + "\n");
     }
 
-    /// Adds and widens columns until `row` fits, up to [`COLUMN_WIDTH_MAX`] each.
-    fn widen_to_fit(&mut self, row: &[String]) {
-        self.widths.resize(self.widths.len().max(row.len()), 0);
-        for (width, cell) in self.widths.iter_mut().zip(row) {
-            *width = cell.chars().count().min(COLUMN_WIDTH_MAX).max(*width);
-        }
-    }
-
-    /// Joins the cells, each padded to the width of its column.
-    fn pad_row(&self, row: &[String]) -> String {
-        let cells = row.iter().zip(self.widths.iter()).map(|(cell, width)| format!("{cell:width$}"));
-        cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
-    }
+    let mut table = Vec::new();
+    let mut writer = TabWriter::new(&mut table).minwidth(0);
+    writer.write_all(text.as_bytes()).and_then(|()| writer.flush()).expect("a vector accepts all writes");
+    String::from_utf8_lossy(&table).lines().map(str::trim_end).collect::<Vec<_>>().join("\n")
 }
 
 /// Returns a row without column alignment, for output to a pipe.
@@ -189,10 +162,7 @@ fn is_terminal_control(character: char) -> bool {
 pub fn bytes_json(bytes: &[u8]) -> Value {
     match std::str::from_utf8(bytes) {
         Ok(text) => text.into(),
-        Err(_) => {
-            let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-            serde_json::json!({ "hex": hex })
-        }
+        Err(_) => serde_json::json!({ "hex": hex::encode(bytes) }),
     }
 }
 
@@ -320,12 +290,16 @@ mod tests {
     }
 
     #[test]
-    fn paged_table_keeps_column_widths() {
-        let mut columns = Columns::default();
-        let row = |first: &str| vec![vec![first.to_owned(), "x".to_owned()]];
-        assert_eq!(columns.format_rows(Some(&["KEY", "V"]), row("abcd")), "KEY   V\nabcd  x");
-        assert_eq!(columns.format_rows(None, row("a")), "a     x");
-        assert_eq!(columns.format_rows(None, row("abcde")), "abcde  x");
+    fn very_long_cell_widens_no_column() {
+        let key = "k".repeat(2_000);
+        let rows = vec![vec!["a".into(), "x".into()], vec![key.clone(), "y".into()]];
+        assert_eq!(format_table(&["KEY", "V"], rows), format!("KEY  V\na    x\n{key}  y"));
+    }
+
+    #[test]
+    fn table_aligns_wide_characters() {
+        let rows = vec![vec!["\u{6771}\u{4eac}".into(), "x".into()], vec!["a".into(), "y".into()]];
+        assert_eq!(format_table(&[], rows), "\u{6771}\u{4eac}  x\na     y");
     }
 
     #[test]

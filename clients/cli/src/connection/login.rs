@@ -1,11 +1,8 @@
 //! User credentials and the password prompt.
 
-use std::fs::File;
-use std::io::{BufRead, BufReader, Write};
 use std::sync::OnceLock;
 
 use clap::Args;
-use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use tenure_client::Client;
 use tenure_grpc::etcdserverpb::auth_client::AuthClient;
 use tenure_proto::etcdserverpb::AuthenticateRequest;
@@ -125,25 +122,6 @@ impl Interceptor for Token {
 
 /// Reads a password from the terminal without showing it. Without a terminal, fails with `remedy`.
 pub fn prompt_password(prompt: &str, remedy: &str) -> Result<String, Failure> {
-    let prompt_failed = |error: std::io::Error| {
-        let text = format!("cannot prompt for a password: {error}; {remedy}");
-        Failure::failed(text)
-    };
-
-    let mut terminal = File::options().read(true).write(true).open("/dev/tty").map_err(prompt_failed)?;
-    let original_mode = tcgetattr(&terminal).map_err(|error| prompt_failed(error.into()))?;
-    let mut no_echo_mode = original_mode.clone();
-    no_echo_mode.local_modes.remove(LocalModes::ECHO);
-
-    terminal.write_all(prompt.as_bytes()).map_err(prompt_failed)?;
-    tcsetattr(&terminal, OptionalActions::Flush, &no_echo_mode)
-        .map_err(|error| prompt_failed(error.into()))?;
-    let mut password = String::new();
-    let read = BufReader::new(&terminal).read_line(&mut password);
-
-    // Restore echo even if the read failed. Errors are ignored, as the terminal may be gone.
-    let _ = tcsetattr(&terminal, OptionalActions::Now, &original_mode);
-    let _ = terminal.write_all(b"\n");
-    read.map_err(prompt_failed)?;
-    Ok(password.trim_end_matches(['\r', '\n']).to_owned())
+    rpassword::prompt_password(prompt)
+        .map_err(|error| Failure::failed(format!("cannot prompt for a password: {error}; {remedy}")))
 }

@@ -149,7 +149,7 @@ fn replacement_moves_to_other_urls_and_refuses_the_old_log() {
     let printed =
         run(&cluster, &format!("member replace m2 --peer-urls {}", cluster.members[2].launch.peer_url()));
     let (_, initial_cluster) = printed.trim_end().split_once("--initial-cluster ").unwrap();
-    cluster.members[2].launch.initial_cluster = Some(initial_cluster.to_owned());
+    cluster.members[2].launch.initial_cluster = shell_words::split(initial_cluster).unwrap().pop();
 
     assert_start_refused(&mut cluster.members[2], "contains the Raft log of an earlier member");
     fs::remove_dir_all(wal_dir).unwrap();

@@ -14,7 +14,7 @@ use tonic::Code;
 use super::{describe_missing, key_bytes, pair_json};
 use crate::connection::Endpoints;
 use crate::failure::Failure;
-use crate::output::{self, Columns, print_line};
+use crate::output::{self, print_line};
 use crate::pages;
 
 const EXAMPLES: &str = "\
@@ -233,14 +233,13 @@ fn next_page_size(pairs: &[KeyValue]) -> i64 {
 /// Prints pages of keys as one continuous result.
 struct Printer {
     format: Format,
-    columns: Columns,
     /// A page has been printed.
     started: bool,
 }
 
 impl Printer {
     fn new(format: Format) -> Printer {
-        Printer { format, columns: Columns::default(), started: false }
+        Printer { format, started: false }
     }
 
     /// Prints one page of a range. The first page also opens the table or the JSON array.
@@ -254,10 +253,9 @@ impl Printer {
                 output::write(&lines.collect::<Vec<_>>().concat())
             }
             Format::Table => {
-                let header: &[&str] = &["KEY", "VALUE", "REVISION", "LEASE"];
-                let rows = pairs.iter().map(table_row).collect();
-                let table = self.columns.format_rows(is_first_page.then_some(header), rows);
-                print_line(&table)
+                let header: &[&str] =
+                    if is_first_page { &["KEY", "VALUE", "REVISION", "LEASE"] } else { &[] };
+                print_line(&output::format_table(header, pairs.iter().map(table_row).collect()))
             }
             Format::Json => {
                 let pairs: Vec<String> =

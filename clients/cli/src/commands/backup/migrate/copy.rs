@@ -277,7 +277,7 @@ impl DigestBuilder {
     }
 
     fn finish(self) -> DataDigest {
-        let sha256 = self.sha256.finalize().iter().map(|byte| format!("{byte:02x}")).collect();
+        let sha256 = hex::encode(self.sha256.finalize());
         DataDigest { keys: self.keys, bytes: self.bytes, sha256 }
     }
 }

@@ -50,7 +50,7 @@ fn summary_fields(backup: &VerifiedBackup, hash: u32) -> Vec<Field> {
     let VerifiedBackup { head, summary, machine } = backup;
     let leases = machine.leases().len();
     let position = head.applied.clone().unwrap_or_default().position.unwrap_or_default();
-    let sha256: String = summary.sha256.iter().map(|byte| format!("{byte:02x}")).collect();
+    let sha256 = hex::encode(summary.sha256);
     let (freshness, freshness_note) = match head.freshness() {
         Freshness::Confirmed => ("confirmed", "(by a quorum)"),
         Freshness::Unconfirmed => ("unconfirmed", "(the member was stopped, cut off or lagging)"),

@@ -3,10 +3,11 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{ErrorKind, Write};
-use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
+use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
 use sha2::{Digest, Sha256};
+use tempfile::NamedTempFile;
 use tenure_data::backup;
 use tenure_disk::backup::Reader;
 use tenure_proto::internal::BackupHead;
@@ -79,7 +80,7 @@ impl Target {
 
     /// Creates a file at the temporary `path`, which gets its name in the same directory.
     pub fn unnamed(path: PathBuf) -> Result<Target, Failure> {
-        Ok(Target::Unnamed(PartialFile::create_at(path.clone(), path)?))
+        Ok(Target::Unnamed(PartialFile::create_at(&path, path.clone())?))
     }
 
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
@@ -176,9 +177,8 @@ impl Stream {
 
 /// A file under a temporary name. It is removed on drop unless it was finished.
 pub struct PartialFile {
-    path: PathBuf,
+    file: NamedTempFile,
     target: PathBuf,
-    file: File,
 }
 
 impl PartialFile {
@@ -189,28 +189,30 @@ impl PartialFile {
         }
 
         name.push(".part");
-        PartialFile::create_at(target.with_file_name(name), target.to_owned())
+        PartialFile::create_at(&target.with_file_name(name), target.to_owned())
     }
 
-    fn create_at(path: PathBuf, target: PathBuf) -> Result<PartialFile, Failure> {
-        // Do not reuse a file left by an earlier run: it may be readable by other users.
-        let _ = std::fs::remove_file(&path);
-        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
-        let file =
-            file.map_err(|error| Failure::failed(format!("cannot create {}: {error}", path.display())))?;
-        Ok(PartialFile { path, target, file })
+    fn create_at(path: &Path, target: PathBuf) -> Result<PartialFile, Failure> {
+        // The name is not random, so that a killed run's file is removed. It is not reused, because
+        // it may be readable by other users.
+        let _ = std::fs::remove_file(path);
+        let name = path.file_name().unwrap_or_default();
+        let file = tempfile::Builder::new().prefix(name).rand_bytes(0).tempfile_in(parent_of(path));
+        let file = file.map_err(|error| Failure::failed(format!("cannot create the backup: {error}")))?;
+        Ok(PartialFile { file, target })
     }
 
     fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
-        let written = self.file.write_all(bytes);
-        written.map_err(|error| Failure::failed(format!("cannot write {}: {error}", self.path.display())))
+        self.file
+            .write_all(bytes)
+            .map_err(|error| Failure::failed(format!("cannot write the backup: {error}")))
     }
 
     /// Reads the file back and verifies it. Returns its header.
     fn verify(&self) -> Result<BackupHead, Failure> {
-        let file = BackupFile::new(&self.path)?;
+        let file = BackupFile::new(self.file.path())?;
         let bar = progress::ByteProgress::start("verifying", file.size);
-        let damaged = |error: backup::Error| Failure::from_backup_error(&self.path, &error);
+        let damaged = |error: backup::Error| Failure::from_backup_error(self.file.path(), &error);
 
         let mut reader =
             Reader::open(bar.wrap_reader(file.open()?)).map_err(|error| damaged(error.into()))?;
@@ -227,22 +229,16 @@ impl PartialFile {
         let parent = parent_of(&self.target);
         let finished = self
             .file
+            .as_file()
             .sync_all()
-            .and_then(|()| std::fs::rename(&self.path, &self.target))
-            .and_then(|()| File::open(parent)?.sync_all());
+            .and_then(|()| Ok(self.file.persist(&self.target)?))
+            .and_then(|_| File::open(parent)?.sync_all());
         finished.map_err(|error| {
             Failure::failed(format!(
                 "cannot sync and rename the backup to {}: {error}",
                 self.target.display()
             ))
         })
-    }
-}
-
-impl Drop for PartialFile {
-    fn drop(&mut self) {
-        // After the rename this file no longer exists, and the error does not matter.
-        let _ = std::fs::remove_file(&self.path);
     }
 }
 

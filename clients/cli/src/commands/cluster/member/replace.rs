@@ -8,6 +8,7 @@ use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
 use clap::Args;
+use shell_words::quote;
 use tenure_client::proto::etcdserverpb::Member;
 use tenure_client::{Client, Error};
 use tenure_data::urls::Url;
@@ -184,7 +185,7 @@ impl Replace {
     /// Returns the result and how to start the replacement.
     fn instructions(&self, old: &Member, new_id: u64, members: &[Member]) -> String {
         let name = if old.name.is_empty() { "NAME" } else { &old.name };
-        let cluster = quote(&escape(&initial_cluster(members, new_id, name)));
+        let cluster = quote(&escape(&initial_cluster(members, new_id, name))).into_owned();
         let result =
             format!("member {:x} replaced by {new_id:x}; start it with an empty data directory", old.id);
 
@@ -194,7 +195,7 @@ impl Replace {
                  change it to:\n  --initial-cluster {cluster}"
             );
         }
-        let urls = quote(&self.peer_urls.iter().map(Url::as_str).collect::<Vec<_>>().join(","));
+        let urls = quote(&self.peer_urls.iter().map(Url::as_str).collect::<Vec<_>>().join(",")).into_owned();
         format!(
             "{result}, its new listen and client URLs, and:\n  --initial-advertise-peer-urls {urls} \
              --initial-cluster {cluster}"
@@ -273,12 +274,6 @@ fn step_failure(step: &str, name: &str, error: Error, advice: &str) -> Failure {
     failure.with_message(text)
 }
 
-/// Quotes a word for a POSIX shell, unless it needs no quotes.
-fn quote(word: &str) -> String {
-    let is_plain = word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.,:/=".contains(&byte));
-    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -314,13 +309,5 @@ mod tests {
             let refusal = check(states, force).unwrap_err();
             assert!(refusal.contains(reason), "{states}: {refusal}");
         }
-    }
-
-    #[test]
-    fn quoted_words_survive_a_shell() {
-        for word in ["m1", "http://[::1]:2380", "it's $(here); a name"] {
-            assert_eq!(shell_words::split(&quote(word)).unwrap(), [word]);
-        }
-        assert_eq!(quote("a=http://10.0.0.1:2380"), "a=http://10.0.0.1:2380");
     }
 }
