@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use jiff::Timestamp;
+
 /// Parses a duration such as `1500ms`, `15s`, `1h30m` or `1w2d`. A number without a unit is in seconds.
 pub fn parse(text: &str) -> Result<Duration, String> {
     let has_no_unit = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
@@ -63,26 +65,15 @@ pub fn format_age(unix_ms: i64) -> String {
 
 /// Formats a time as in RFC 3339, such as `2026-03-01T09:05:00Z`. 0 means that it is unknown.
 pub fn format_utc(unix_ms: i64) -> String {
-    match time::OffsetDateTime::from_unix_timestamp(unix_ms / 1_000) {
-        Ok(at) if unix_ms != 0 => {
-            format!(
-                "{:04}-{:02}-{:02}T{:02}:{:02}:{:02}Z",
-                at.year(),
-                u8::from(at.month()),
-                at.day(),
-                at.hour(),
-                at.minute(),
-                at.second()
-            )
-        }
+    match Timestamp::from_second(unix_ms / 1_000) {
+        Ok(at) if unix_ms != 0 => at.to_string(),
         _ => "?".into(),
     }
 }
 
 /// Returns the time of the wall clock in Unix milliseconds.
 pub fn now_unix_ms() -> i64 {
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(now.as_millis()).unwrap_or(i64::MAX)
+    Timestamp::now().as_millisecond()
 }
 
 /// Formats a number of seconds as a duration. A negative number means unknown and gives `-`.

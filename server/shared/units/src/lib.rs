@@ -1,11 +1,16 @@
 //! Parses quantities: durations as in Go (`1h30m`), sizes in bytes (`512MB`, `2GiB`), and booleans
 //! as in Go's flag package. All binaries read them with this crate. An error text is written to
 //! follow the refused value. The modules read the files that contain such values.
+//!
+//! Durations are not parsed by jiff, which rejects values that etcd's flags take: `.5s`, `1.5h30m`
+//! and `30m1h`. It also reads `1,000ms` as one millisecond.
 
 pub mod encoding;
 pub mod yaml;
 
 use std::time::Duration;
+
+use bytesize::ByteSize;
 
 const DURATION_UNITS: [(&str, u64); 8] = [
     ("ns", 1),
@@ -16,20 +21,6 @@ const DURATION_UNITS: [(&str, u64); 8] = [
     ("s", 1_000_000_000),
     ("m", 60_000_000_000),
     ("h", 3_600_000_000_000),
-];
-
-/// Size units in lower case, without the optional `B` at the end. `K`, `M`, `G`, `T` are powers of
-/// 1000; with an `i`, they are powers of 1024.
-const SIZE_UNITS: [(&str, u64); 9] = [
-    ("", 1),
-    ("k", 1_000),
-    ("m", 1_000_000),
-    ("g", 1_000_000_000),
-    ("t", 1_000_000_000_000),
-    ("ki", 1 << 10),
-    ("mi", 1 << 20),
-    ("gi", 1 << 30),
-    ("ti", 1 << 40),
 ];
 
 /// Maximum number of digits in a whole number, so that a large exponent cannot exhaust memory.
@@ -66,9 +57,12 @@ pub fn parse_milliseconds(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Parses a number of bytes, with or without a unit.
+/// Parses a number of bytes, with or without a unit. `K`, `M`, `G`, `T` are powers of 1000; with an
+/// `i`, they are powers of 1024.
 pub fn parse_bytes(text: &str) -> Result<u64, String> {
-    parse_size(text).ok_or_else(|| "expected a number of bytes or a size such as 512MB or 2GiB".to_owned())
+    // The library saturates a size that overflows.
+    let bytes = text.parse().ok().map(|ByteSize(bytes)| bytes).filter(|bytes| *bytes < u64::MAX);
+    bytes.ok_or_else(|| "expected a number of bytes or a size such as 512MB or 2GiB".to_owned())
 }
 
 /// Parses a number of bytes that may be negative, with or without a unit.
@@ -148,7 +142,7 @@ fn parse_nanoseconds(text: &str) -> Option<u64> {
     let mut rest = text;
     let mut total = 0_u64;
     while !rest.is_empty() {
-        let (number, after) = rest.split_at(number_len(rest));
+        let (number, after) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit() && c != '.')?);
         let unit_len = after.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(after.len());
         let (unit, after) = after.split_at(unit_len);
 
@@ -158,21 +152,6 @@ fn parse_nanoseconds(text: &str) -> Option<u64> {
     }
 
     (!text.is_empty()).then_some(total)
-}
-
-/// Parses a number with an optional size unit. Returns `None` if it is malformed or overflows.
-fn parse_size(text: &str) -> Option<u64> {
-    let (number, unit) = text.split_at(number_len(text));
-    let unit = unit.trim_start().to_ascii_lowercase();
-    // The final `b` of a unit is optional.
-    let unit = unit.strip_suffix('b').unwrap_or(&unit);
-    let (_, bytes) = SIZE_UNITS.iter().find(|(name, _)| *name == unit)?;
-    parse_scaled(number, *bytes)
-}
-
-/// Returns the length of the decimal number at the start of the text.
-fn number_len(text: &str) -> usize {
-    text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len())
 }
 
 /// Multiplies a decimal number by a unit and rounds down. Returns `None` if the text is not a

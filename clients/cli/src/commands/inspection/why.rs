@@ -2,14 +2,13 @@
 //! election, or why instances of a service receive no traffic.
 
 use clap::Args;
+use jiff::Timestamp;
 use tenure_client::Found;
 use tenure_client::proto::tenure::v1::election_leader_response::Pause;
 use tenure_client::proto::tenure::v1::{
     ElectionLeaderResponse, InspectLockResponse, LockHolder, LockMode, LockSummary, LockWaiter,
 };
 use tenure_recipes::election::is_starting;
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 
 use super::denials::Denials;
 use super::show::{inspect_election, inspect_lock, leader_process};
@@ -113,8 +112,7 @@ impl Why {
 
 /// Returns the future time in a key's value, as the ShedLock provider stores it beside its lock.
 fn blocked_until(value: &[u8]) -> Option<String> {
-    let until = OffsetDateTime::parse(str::from_utf8(value).ok()?, &Rfc3339).ok()?;
-    let unix_ms = until.unix_timestamp() * 1_000;
+    let unix_ms = str::from_utf8(value).ok()?.parse::<Timestamp>().ok()?.as_second() * 1_000;
     (unix_ms > duration::now_unix_ms()).then(|| duration::format_utc(unix_ms))
 }
 

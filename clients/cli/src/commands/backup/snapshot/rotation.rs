@@ -5,10 +5,10 @@
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
+use jiff::Timestamp;
 use tenure_data::ids::ClusterId;
-use time::OffsetDateTime;
 
 use crate::failure::Failure;
 use crate::output::{format_bytes, print_line, warn};
@@ -51,10 +51,7 @@ pub struct BackupName {
 impl BackupName {
     /// Returns the name for a backup that is completed now.
     pub fn new(cluster: u64, revision: i64, standing: Standing) -> BackupName {
-        let now = OffsetDateTime::from(SystemTime::now());
-        let date = format!("{:04}{:02}{:02}", now.year(), u8::from(now.month()), now.day());
-        let (hour, minute, second, millisecond) = now.to_hms_milli();
-        let time = format!("{date}T{hour:02}{minute:02}{second:02}.{millisecond:03}Z");
+        let time = Timestamp::now().strftime("%Y%m%dT%H%M%S%.3fZ").to_string();
         BackupName { cluster: ClusterId(cluster).to_string(), time, revision, standing }
     }
 

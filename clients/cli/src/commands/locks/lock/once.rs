@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
+use jiff::Timestamp;
 use tenure_client::{Lock, Once, Run, RunState, Started};
 use tenure_proto::tenure::v1::JobTrigger;
 use tenure_recipes::Refusal;
 use tenure_recipes::job::{JITTER_DIVISOR, Record, Slot, Zone};
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 
 use crate::failure::Failure;
 use crate::output::{jobs, warn};
@@ -276,12 +275,12 @@ fn parse_zone(name: &str) -> Result<Zone, String> {
 /// different time zones would disagree about it.
 fn parse_slot(text: &str) -> Result<NamedSlot, &'static str> {
     let time = match text.parse() {
-        Ok(unix_s) => OffsetDateTime::from_unix_timestamp(unix_s).ok(),
-        Err(_) => OffsetDateTime::parse(text, &Rfc3339).ok(),
+        Ok(unix_s) => Timestamp::from_second(unix_s).ok(),
+        Err(_) => text.parse().ok(),
     };
-    let midnight = OffsetDateTime::parse(&format!("{text}T00:00:00Z"), &Rfc3339).ok();
+    let midnight = format!("{text}T00:00:00Z").parse().ok();
 
-    let unix_s = time.or(midnight).map(OffsetDateTime::unix_timestamp).filter(|unix_s| *unix_s > 0).ok_or(
+    let unix_s = time.or(midnight).map(Timestamp::as_second).filter(|unix_s| *unix_s > 0).ok_or(
         "expected a time between 1970 and 9999, such as 2026-03-01T02:00:00+01:00, 2026-03-01 or 1772326800",
     )?;
     Ok(if time.is_some() { NamedSlot::Time(unix_s) } else { NamedSlot::Date(unix_s) })
