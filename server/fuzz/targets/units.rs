@@ -22,7 +22,7 @@ fn check(input: &[u8]) {
     let Ok(text) = encoding::decode_text(input.to_vec()) else { return };
     check_quantities(&text);
     check_flags(&text);
-    let _ = yaml::parse_document(&text, 8);
+    let _ = yaml::parse_document(&text);
 }
 
 fn check_quantities(text: &str) {

@@ -4,14 +4,12 @@
 
 use std::collections::BTreeMap;
 
-use tenure_units::yaml::{Content, Node, Pair, SyntaxError, is_null, parse_document};
+use tenure_units::yaml::{Content, Node, Pair, SyntaxError, parse_document};
 
 use super::go_syntax::Kind;
 
 /// Maximum size of a configuration file.
 pub(super) const BYTES_MAX: usize = 1 << 20;
-/// Maximum nesting of mappings and lists; etcd's file has two levels.
-const DEPTH_MAX: usize = 4;
 
 /// A setting in a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,7 +70,7 @@ const SECTIONS: &[(&str, &str, &str)] = &[
 /// that a file may set, with its kind.
 pub(super) fn read(text: &str, known: &BTreeMap<String, Kind>) -> (Vec<Entry>, Vec<ConfigError>) {
     let mut reader = Reader { known, entries: Vec::new(), errors: Vec::new() };
-    match parse_document(text, DEPTH_MAX) {
+    match parse_document(text) {
         Ok(None) => {}
         Ok(Some(Node { content: Content::Mapping(pairs), .. })) => reader.read_root(pairs),
         Ok(Some(Node { line, .. })) => {
@@ -127,7 +125,7 @@ impl Reader<'_> {
     fn read_section(&mut self, section: Pair) {
         let entries = match section.value.content {
             Content::Mapping(pairs) => pairs,
-            Content::Scalar { text, plain } if plain && is_null(&text) => return,
+            Content::Null => return,
             Content::Scalar { .. } | Content::List(_) => {
                 let text =
                     format!("{} is a section: expected indented key: value pairs below it", section.key);
@@ -198,6 +196,7 @@ fn to_flag_value(content: Content, kind: Kind) -> Result<Option<String>, &'stati
             let mut texts = Vec::new();
             for item in items {
                 match item.content {
+                    Content::Null => texts.push(String::new()),
                     Content::Scalar { text, .. } => texts.push(text),
                     Content::List(_) | Content::Mapping(_) => return Err("must be a list of scalars"),
                 }
@@ -205,16 +204,16 @@ fn to_flag_value(content: Content, kind: Kind) -> Result<Option<String>, &'stati
             Ok(Some(texts.join(",")))
         }
         Content::List(_) => Err("must be a single value, not a list"),
-        Content::Scalar { text, plain: true } if is_null(&text) => Ok(None),
-        Content::Scalar { text, plain } => Ok(Some(scalar_to_flag_value(text, plain, kind))),
+        Content::Null => Ok(None),
+        Content::Scalar { text, is_string } => Ok(Some(scalar_to_flag_value(text, is_string, kind))),
     }
 }
 
-/// Converts a YAML scalar to command-line syntax. A plain scalar is one without quotes.
-fn scalar_to_flag_value(text: String, is_plain: bool, kind: Kind) -> String {
+/// Converts a YAML scalar to command-line syntax.
+fn scalar_to_flag_value(text: String, is_string: bool, kind: Kind) -> String {
     match kind {
         // As in etcd's configuration file, a duration without a unit is in nanoseconds.
-        Kind::Duration if is_plain => match tenure_units::normalize_integer(&text) {
+        Kind::Duration if !is_string => match tenure_units::normalize_integer(&text) {
             Some(ns) if !ns.starts_with('-') => format!("{ns}ns"),
             _ => text,
         },
@@ -326,6 +325,14 @@ mod tests {
     }
 
     #[test]
+    fn numbers_and_booleans_keep_their_spelling() {
+        for name in ["1.10", "007", "0x1F", "1e3", ".inf", "NO", "99999999999999999999"] {
+            let text = format!("# M\u{fc}nchen\r\ndata-dir: &a {name} # x\r\nname:\t*a\r\n");
+            assert_eq!(settings(&text), [set("data-dir", name, 2), set("name", name, 3)]);
+        }
+    }
+
+    #[test]
     fn section_keys_map_to_flags() {
         let text = "client-transport-security:\n  cert-file: c\npeer-transport-security:\n  client-cert-auth: true\n";
         assert_eq!(settings(text), [set("cert-file", "c", 2), set("peer-client-cert-auth", "true", 4)]);
@@ -359,9 +366,13 @@ mod tests {
             ("name: [a]", 1, "name must be a single value, not a list"),
             ("name:\n  a: b", 2, "name must be a value, not a mapping"),
             ("- name", 1, "the file is not a mapping; expected one key: value pair per line"),
-            ("name: a\n---\nname: b", 3, "multiple YAML documents are not supported"),
-            ("name: &a [*a]", 1, "an alias (*) must not be part of the value that it refers to"),
-            ("log-outputs: [[[[[[a]]]]]]", 1, "the value is nested too deeply"),
+            (
+                "name: a\n---\nname: b",
+                3,
+                "invalid YAML: only single YAML document expected but multiple found",
+            ),
+            ("name: &a [*a]", 1, "invalid YAML: Recursive reference not allowed here"),
+            ("log-outputs: [[[[[[a]]]]]]", 1, "log-outputs must be a list of scalars"),
         ];
 
         for (text, line, expected) in cases {

@@ -262,7 +262,7 @@ fn binary_or_oversized_file_is_rejected() {
         let arguments = ["--config-file", "t.yml"].map(OsString::from);
         config::read_with_files(arguments, [], &|_| Ok(bytes.clone())).unwrap_err().to_string()
     };
-    assert!(error_for(vec![0xff, 0xfe]).contains("t.yml: the file is not UTF-8"));
+    assert!(error_for(vec![0xff, 0xd8]).contains("t.yml: the file is not UTF-8"));
     assert!(
         error_for(vec![b'#'; (1 << 20) + 1]).contains("1048577 bytes, which exceeds the limit of 1048576")
     );

@@ -1,49 +1,21 @@
 //! Decodes the bytes of a configuration file: UTF-8, or UTF-16 as some Windows editors save it.
 
-const ADVICE: &str = "save it as UTF-8";
-
 /// Decodes a file as UTF-8, or as UTF-16 if it starts with a UTF-16 byte-order mark.
 ///
 /// # Errors
-/// The encoding is invalid or unsupported. The message names the detected encoding.
+/// The encoding is invalid or unsupported. The message names the cause.
 pub fn decode_text(bytes: Vec<u8>) -> Result<String, String> {
-    match bytes.as_slice() {
-        // The mark of little-endian UTF-32 begins with that of UTF-16, so it is matched first.
-        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Err(format!("UTF-32 is not supported; {ADVICE}")),
-        [0xff, 0xfe] | [0xfe, 0xff] => {
-            Err(format!("the file is not UTF-8 and contains only a UTF-16 byte-order mark; {ADVICE}"))
-        }
-        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
-        // In UTF-16, one of the two bytes of an ASCII character is zero.
-        [0, _, ..] | [_, 0, ..] => {
-            Err(format!("the file appears to be UTF-16 without a byte-order mark; {ADVICE}"))
-        }
-        _ => decode_utf8(bytes),
-    }
-}
-
-/// Decodes the bytes that follow a UTF-16 byte-order mark. `decode_unit` selects the byte order.
-fn decode_utf16(bytes: &[u8], decode_unit: fn([u8; 2]) -> u16) -> Result<String, String> {
-    let invalid = || format!("invalid UTF-16 after the byte-order mark; {ADVICE}");
-    if !bytes.len().is_multiple_of(2) {
-        return Err(invalid());
-    }
-
-    let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| decode_unit([pair[0], pair[1]])).collect();
-    String::from_utf16(&units).map_err(|_| invalid())
-}
-
-/// Decodes UTF-8 and removes its byte-order mark, if any. An error names the first invalid line.
-fn decode_utf8(bytes: Vec<u8>) -> Result<String, String> {
-    match String::from_utf8(bytes) {
-        Ok(text) => Ok(text.strip_prefix('\u{feff}').map(str::to_owned).unwrap_or(text)),
-        Err(error) => {
-            let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
-            let line = valid.iter().filter(|byte| **byte == b'\n').count() + 1;
-            Err(format!("the file is not UTF-8 in line {line}; {ADVICE}"))
-        }
-    }
+    let (text, encoding, is_malformed) = encoding_rs::UTF_8.decode(&bytes);
+    let cause = if text.contains('\0') {
+        "the file has NUL characters, as in UTF-32 or in UTF-16 without a byte-order mark".to_owned()
+    } else if is_malformed {
+        let valid = text.chars().take_while(|character| *character != char::REPLACEMENT_CHARACTER);
+        let line = valid.filter(|character| *character == '\n').count() + 1;
+        format!("the file is not {} in line {line}", encoding.name())
+    } else {
+        return Ok(text.into_owned());
+    };
+    Err(format!("{cause}; save it as UTF-8"))
 }
 
 #[cfg(test)]
@@ -76,7 +48,7 @@ mod tests {
             (b"a: b\nname: m\xfcnchen\n".to_vec(), "not UTF-8 in line 2"),
             (without_mark, "UTF-16 without a byte-order mark"),
             (b"\xff\xfe\0\0n\0\0\0".to_vec(), "UTF-32"),
-            (b"\xff\xfen\0a".to_vec(), "invalid UTF-16"),
+            (b"\xff\xfen\0a".to_vec(), "not UTF-16LE in line 1"),
         ] {
             let error = decode_text(bytes).expect_err(cause);
             assert!(error.contains(cause) && error.contains("save it as UTF-8"), "{error}");

@@ -1,12 +1,16 @@
-//! Parses YAML, and therefore JSON, into a tree that keeps each value's text and line. Typed
-//! deserialization would lose both.
+//! Parses YAML, and therefore JSON, into a tree that keeps each value's text and line.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
-use saphyr_parser::{Event, Parser, ScalarStyle, Span, StrInput};
+use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
+use serde_saphyr::{
+    DuplicateKeyPolicy, MessageFormatter, NonFiniteFloatPolicy, Spanned, UserMessageFormatter,
+};
 
-/// Maximum memory for the values that the aliases of one document repeat.
-const REPEATED_BYTES_MAX: usize = 2 << 20;
+/// Maximum nesting of lists and mappings, including those of aliases and merge keys.
+const DEPTH_MAX: usize = 16;
+/// Maximum number of keys, values and brackets that the aliases of one document repeat.
+const REPEATED_EVENTS_MAX: usize = 100_000;
 
 #[derive(Debug)]
 pub struct SyntaxError {
@@ -22,10 +26,12 @@ pub struct Node {
 
 #[derive(Clone, Debug)]
 pub enum Content {
-    /// `plain` means without quotes, so that words such as `null` have their YAML meaning.
+    Null,
+    /// The text as written, so that `1.10` and `007` keep their zeros. `is_string` is false for
+    /// numbers and booleans without quotes.
     Scalar {
         text: String,
-        plain: bool,
+        is_string: bool,
     },
     List(Vec<Node>),
     Mapping(Vec<Pair>),
@@ -38,194 +44,98 @@ pub struct Pair {
     pub value: Node,
 }
 
-impl Node {
-    /// Returns the approximate memory of the node and its children, in bytes.
-    fn size(&self) -> usize {
-        let content = match &self.content {
-            Content::Scalar { text, .. } => text.len(),
-            Content::List(items) => items.iter().map(Node::size).sum(),
-            Content::Mapping(pairs) => pairs.iter().map(|pair| pair.key.len() + pair.value.size()).sum(),
-        };
-        size_of::<Pair>() + content
-    }
+/// Parses `text` as a single YAML document. Returns `None` if the document is empty or null.
+/// Resolves aliases and merge keys, and keeps duplicate keys.
+pub fn parse_document(text: &str) -> Result<Option<Node>, SyntaxError> {
+    let options = serde_saphyr::options! {
+        // Any number of entries may share one anchor.
+        budget: serde_saphyr::budget! { max_depth: DEPTH_MAX, enforce_alias_anchor_ratio: false },
+        alias_limits: serde_saphyr::alias_limits! { max_total_replayed_events: REPEATED_EVENTS_MAX },
+        duplicate_keys: DuplicateKeyPolicy::PassThrough,
+        non_finite_float_policy: NonFiniteFloatPolicy::PassThrough,
+        null_as_string: true,
+        with_snippet: false,
+    };
+    let root = serde_saphyr::from_str_with_options(text, options).map_err(|error| SyntaxError {
+        line: error.location().map_or(1, |location| location.line() as usize),
+        text: format!("invalid YAML: {}", UserMessageFormatter.format_message(&error)),
+    })?;
+    Ok(Some(to_node(root, text)).filter(|node| !matches!(node.content, Content::Null)))
 }
 
-/// Parses `text` as a single YAML document. Returns `None` if the document is empty. `depth_max`
-/// limits the nesting as written, and counts scalars as a level. Resolves aliases and merge keys.
-pub fn parse_document(text: &str, depth_max: usize) -> Result<Option<Node>, SyntaxError> {
-    parse_events(text, depth_max).or_else(|error| match join_surrogates(text) {
-        Some(joined) => parse_events(&joined, depth_max),
-        None => Err(error),
-    })
-}
-
-/// Rewrites JSON's escaped surrogate pairs, which the parser rejects, as YAML's `\UXXXXXXXX`.
-/// Returns `None` if that may have changed a scalar in which a backslash is ordinary text.
-fn join_surrogates(text: &str) -> Option<String> {
-    let mut joined = String::with_capacity(text.len());
-    let mut rest = text;
-    while let Some(first) = rest.chars().next() {
-        if let Some((character, after)) = split_surrogate_pair(rest) {
-            joined += &format!("\\U{:08X}", u32::from(character));
-            rest = after;
-        } else {
-            let (unchanged, after) =
-                rest.split_at(if rest.starts_with(r"\\") { 2 } else { first.len_utf8() });
-            joined += unchanged;
-            rest = after;
+fn to_node(Spanned { value, referenced, defined }: Spanned<Value>, source: &str) -> Node {
+    let content = match value {
+        Value::Null => Content::Null,
+        Value::String(text) => Content::Scalar { text, is_string: true },
+        Value::NumberOrBoolean => {
+            let start = defined.span().byte_offset().unwrap_or_default() as usize;
+            let length = defined.span().byte_len().unwrap_or_default() as usize;
+            // A tag overrides the quotes, as in `!!int "80"`.
+            let text = source.get(start..start + length).unwrap_or_default().trim_matches(['"', '\'']);
+            Content::Scalar { text: text.to_owned(), is_string: false }
         }
-    }
-
-    let is_ambiguous = Parser::new_from_str(&joined).map_while(Result::ok).any(|(event, _)| {
-        matches!(event, Event::Scalar(text, style, ..) if style != ScalarStyle::DoubleQuoted && text.contains(r"\U00"))
-    });
-    (!is_ambiguous).then_some(joined)
-}
-
-/// Decodes an escaped surrogate pair at the start of `text`, and returns it with the remaining text.
-fn split_surrogate_pair(text: &str) -> Option<(char, &str)> {
-    let (high, rest) = text.strip_prefix(r"\u")?.split_at_checked(4)?;
-    let (low, rest) = rest.strip_prefix(r"\u")?.split_at_checked(4)?;
-    let units = [u16::from_str_radix(high, 16).ok()?, u16::from_str_radix(low, 16).ok()?];
-    let character = char::decode_utf16(units).next()?.ok()?;
-    (character.len_utf16() == 2).then_some((character, rest))
-}
-
-fn parse_events(text: &str, depth_max: usize) -> Result<Option<Node>, SyntaxError> {
-    let mut events =
-        Events { parser: Parser::new_from_str(text), anchors: BTreeMap::new(), repeated_bytes: 0 };
-    let mut root = None;
-    loop {
-        let (event, line) = events.next()?;
-        match event {
-            Event::StreamEnd => break,
-            Event::StreamStart | Event::DocumentStart(_) | Event::DocumentEnd | Event::Nothing => {}
-            _ if root.is_some() => {
-                return Err(SyntaxError {
-                    line,
-                    text: "multiple YAML documents are not supported".to_owned(),
-                });
-            }
-            start_event => root = Some(events.parse_node(start_event, line, depth_max)?),
-        }
-    }
-
-    // A document that contains only `null` counts as empty.
-    Ok(root.filter(|node| !matches!(&node.content, Content::Scalar { text, plain: true } if is_null(text))))
-}
-
-struct Events<'a> {
-    parser: Parser<'a, StrInput<'a>>,
-    /// The complete nodes that have an anchor, by the parser's number for it.
-    anchors: BTreeMap<usize, Node>,
-    repeated_bytes: usize,
-}
-
-impl<'a> Events<'a> {
-    /// Returns the next event with its line number.
-    fn next(&mut self) -> Result<(Event<'a>, usize), SyntaxError> {
-        match self.parser.next_event() {
-            Some(Ok((event, Span { start, .. }))) => Ok((event, start.line())),
-            Some(Err(error)) => {
-                let text = format!("invalid YAML: {}", error.info());
-                Err(SyntaxError { line: error.marker().line(), text })
-            }
-            None => Ok((Event::StreamEnd, 0)),
-        }
-    }
-
-    /// Parses the node that begins with `start_event`, including its children.
-    fn parse_node(
-        &mut self,
-        start_event: Event<'a>,
-        line: usize,
-        depth_left: usize,
-    ) -> Result<Node, SyntaxError> {
-        let reject = |text: &str| Err(SyntaxError { line, text: text.to_owned() });
-        if depth_left == 0 {
-            return reject("the value is nested too deeply");
-        }
-
-        let (content, anchor) = match start_event {
-            Event::Scalar(text, style, anchor, tag) => {
-                // A tag overrides the quotes, as in `!!null ""` and `!!str null`.
-                let tag = tag.filter(|tag| tag.is_yaml_core_schema());
-                let plain = tag.map_or(style == ScalarStyle::Plain, |tag| tag.suffix != "str");
-                (Content::Scalar { text: text.into_owned(), plain }, anchor)
-            }
-            Event::SequenceStart(anchor, _) => (Content::List(self.parse_items(depth_left - 1)?), anchor),
-            Event::MappingStart(anchor, _) => {
-                (Content::Mapping(merge(self.parse_pairs(depth_left - 1)?)?), anchor)
-            }
-            Event::Alias(anchor) => {
-                let Some(node) = self.anchors.get(&anchor) else {
-                    return reject("an alias (*) must not be part of the value that it refers to");
-                };
-                self.repeated_bytes += node.size();
-                if self.repeated_bytes > REPEATED_BYTES_MAX {
-                    return reject(&format!("aliases (*) expand to more than {REPEATED_BYTES_MAX} bytes"));
-                }
-                (node.content.clone(), 0)
-            }
-            _ => return reject("unexpected end of document; expected a value"),
-        };
-
-        // The parser numbers anchors from 1.
-        let node = Node { line, content };
-        if anchor != 0 {
-            self.anchors.insert(anchor, node.clone());
-        }
-        Ok(node)
-    }
-
-    /// Parses the items of a sequence that has begun, and consumes its end.
-    fn parse_items(&mut self, depth_left: usize) -> Result<Vec<Node>, SyntaxError> {
-        let mut items = Vec::new();
-        loop {
-            match self.next()? {
-                (Event::SequenceEnd, _) => return Ok(items),
-                (start_event, line) => items.push(self.parse_node(start_event, line, depth_left)?),
-            }
-        }
-    }
-
-    /// Parses the pairs of a mapping that has begun, and consumes its end. Keys must be scalars.
-    fn parse_pairs(&mut self, depth_left: usize) -> Result<Vec<Pair>, SyntaxError> {
-        let mut pairs = Vec::new();
-        loop {
-            let (key_event, line) = self.next()?;
-            let key = match key_event {
-                Event::MappingEnd => return Ok(pairs),
-                Event::Scalar(key, ..) => key.into_owned(),
-                _ => return Err(SyntaxError { line, text: "a key must be a scalar".to_owned() }),
+        Value::List(items) => Content::List(items.into_iter().map(|item| to_node(item, source)).collect()),
+        Value::Mapping(pairs) => {
+            let to_pair = |(key, value): (Spanned<String>, _)| Pair {
+                line: key.referenced.line() as usize,
+                key: key.value,
+                value: to_node(value, source),
             };
-
-            let (value_event, value_line) = self.next()?;
-            let value = self.parse_node(value_event, value_line, depth_left)?;
-            pairs.push(Pair { key, line, value });
+            Content::Mapping(pairs.into_iter().map(to_pair).collect())
         }
+    };
+    Node { line: referenced.line() as usize, content }
+}
+
+/// A value as serde delivers it, which loses the spelling of numbers and booleans.
+enum Value {
+    Null,
+    NumberOrBoolean,
+    String(String),
+    List(Vec<Spanned<Value>>),
+    Mapping(Vec<(Spanned<String>, Spanned<Value>)>),
+}
+
+impl<'de> Deserialize<'de> for Value {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Value, D::Error> {
+        deserializer.deserialize_any(ValueVisitor)
     }
 }
 
-/// Replaces each merge key (`<<`) by those pairs of its mappings whose keys are not set yet.
-fn merge(pairs: Vec<Pair>) -> Result<Vec<Pair>, SyntaxError> {
-    let (merges, mut pairs): (Vec<_>, Vec<_>) = pairs.into_iter().partition(|pair| pair.key == "<<");
-    let sources = merges.into_iter().flat_map(|pair| match pair.value.content {
-        Content::List(items) => items,
-        content => vec![Node { line: pair.line, content }],
-    });
+struct ValueVisitor;
 
-    let mut keys: BTreeSet<String> = pairs.iter().map(|pair| pair.key.clone()).collect();
-    for Node { line, content } in sources {
-        let Content::Mapping(inherited) = content else {
-            return Err(SyntaxError { line, text: "a merge key (<<) must refer to mappings".to_owned() });
-        };
-        pairs.extend(inherited.into_iter().filter(|pair| keys.insert(pair.key.clone())));
-    }
-    Ok(pairs)
+macro_rules! visit_numbers_and_booleans {
+    ($($method:ident($kind:ty)),*) => {
+        $(fn $method<E>(self, _: $kind) -> Result<Value, E> {
+            Ok(Value::NumberOrBoolean)
+        })*
+    };
 }
 
-/// Returns whether an unquoted scalar means null.
-pub fn is_null(text: &str) -> bool {
-    matches!(text, "" | "~" | "null" | "Null" | "NULL")
+impl<'de> Visitor<'de> for ValueVisitor {
+    type Value = Value;
+
+    visit_numbers_and_booleans! {
+        visit_bool(bool), visit_i64(i64), visit_i128(i128), visit_u64(u64), visit_u128(u128), visit_f64(f64)
+    }
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a scalar, a list or a mapping")
+    }
+
+    fn visit_unit<E>(self) -> Result<Value, E> {
+        Ok(Value::Null)
+    }
+
+    fn visit_str<E>(self, text: &str) -> Result<Value, E> {
+        Ok(Value::String(text.to_owned()))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
+        std::iter::from_fn(|| items.next_element().transpose()).collect::<Result<_, _>>().map(Value::List)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut pairs: A) -> Result<Value, A::Error> {
+        std::iter::from_fn(|| pairs.next_entry().transpose()).collect::<Result<_, _>>().map(Value::Mapping)
+    }
 }

@@ -6,14 +6,12 @@ use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgAction, Command, FromArgMatches};
 use tenure_proto::tenure::v1::HealthCheck;
-use tenure_units::yaml::{Content, Node, Pair, SyntaxError, is_null, parse_document};
+use tenure_units::yaml::{Content, Node, Pair, SyntaxError, parse_document};
 
 use super::description::{self, Description, Name, Planned};
 use crate::commands::registry::text_file;
 use crate::output::warn;
 
-/// Maximum nesting: `services`, the list, an entry, a list or mapping in it, and its values.
-const DEPTH_MAX: usize = 5;
 /// Keys whose values may be numbers. In all others, `1.0` is text.
 const NUMERIC_KEYS: [&str; 6] = ["port", "weight", "ttl", "every", "check-timeout", "check-failures"];
 
@@ -126,7 +124,7 @@ impl<'a> List<'a> {
 /// Returns the YAML node of each instance in the document. Fails if the document is empty.
 fn parse_entries(text: &str) -> Result<Vec<Node>, SyntaxError> {
     // The list may be nested under a single top-level key, `services`.
-    let root = parse_document(text, DEPTH_MAX)?.map(|root| match root.content {
+    let root = parse_document(text)?.map(|root| match root.content {
         Content::Mapping(mut pairs) if pairs.len() == 1 && pairs[0].key == "services" => {
             pairs.remove(0).value
         }
@@ -226,7 +224,7 @@ fn to_words(argument: &Arg, content: Content) -> Result<Vec<String>, &'static st
     let key = key_of(argument);
     let normalize = |text| if NUMERIC_KEYS.contains(&key) { normalize_number(text) } else { text };
     let scalar = |node: Node| match node.content {
-        Content::Scalar { text, plain: true } if is_null(&text) => Ok(String::new()),
+        Content::Null => Ok(String::new()),
         Content::Scalar { text, .. } => Ok(normalize(text)),
         Content::List(_) | Content::Mapping(_) => Err("must not contain lists or mappings"),
     };
@@ -234,7 +232,7 @@ fn to_words(argument: &Arg, content: Content) -> Result<Vec<String>, &'static st
     let separator = if key == "check-header" { ':' } else { '=' };
 
     let values: Vec<String> = match content {
-        Content::Scalar { text, plain: true } if is_null(&text) => Vec::new(),
+        Content::Null => Vec::new(),
         Content::Scalar { text, .. } if matches!(argument.get_action(), ArgAction::SetTrue) => {
             return match text.to_ascii_lowercase().as_str() {
                 "true" | "yes" | "on" => Ok(vec![format!("--{key}")]),
@@ -300,17 +298,23 @@ mod tests {
     }
 
     #[test]
+    fn many_instances_may_share_one_anchor() {
+        let others: String = (2..=200).map(|port| format!("- {{<<: [*web], port: {port}}}\n")).collect();
+        let planned = parse(&format!("- &web {{service: web, port: 1, tags: [a]}}\n{others}")).unwrap();
+        assert_eq!(planned.len(), 200);
+    }
+
+    #[test]
     fn ambiguous_or_excessive_values_are_rejected() {
         let doublings: Vec<_> =
             (0..40).map(|level| format!("&a{} [*a{level}, *a{level}]", level + 1)).collect();
         for (pair, cause) in [
             ("weight: 1.000", "invalid value '1.000'"),
             ("labels: {a=b: c}", "contains ="),
-            (r#"zone: "\ud83d""#, "invalid Unicode"),
-            (r#"zone: "\ud83d\ude80", id: '\ud83d\ude80'"#, "invalid Unicode"),
-            ("<<: 1", "merge key"),
-            ("tags: &a [*a]", "must not be part"),
-            (&format!("tags: [&a0 x, {}]", doublings.join(", ")), "expand to more"),
+            (r#"zone: "\ud83d""#, "high surrogate"),
+            ("<<: 1", "merge value"),
+            ("tags: &a [*a]", "Recursive reference"),
+            (&format!("tags: [&a0 x, {}]", doublings.join(", ")), "too large"),
         ] {
             let error = parse(&format!("{{service: web, port: 80, {pair}}}")).err().unwrap();
             assert!(error.text.contains(cause), "{pair}: {}", error.text);

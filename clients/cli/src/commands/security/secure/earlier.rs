@@ -12,8 +12,6 @@ use super::{CONFIG_FILE, Host, parse_host};
 
 /// Keeps the members' additional names, one per line, for when all their certificates are removed.
 const NAMES_FILE: &str = ".names";
-/// Deepest nesting in a configuration file, with a margin.
-const CONFIG_DEPTH_MAX: usize = 8;
 
 /// Returns the hosts' directories in `out`, sorted by name.
 pub fn host_directories(out: &Path) -> Vec<PathBuf> {
@@ -28,7 +26,7 @@ pub fn host_directories(out: &Path) -> Vec<PathBuf> {
 /// it through its sections.
 pub fn setting(directory: &Path, keys: &[&str]) -> Option<String> {
     let text = files::read(&directory.join(CONFIG_FILE)).ok()??;
-    let mut content = yaml::parse_document(&text, CONFIG_DEPTH_MAX).ok()??.content;
+    let mut content = yaml::parse_document(&text).ok()??.content;
     for key in keys {
         let Content::Mapping(settings) = content else { return None };
         content = settings.into_iter().find(|setting| setting.key == *key)?.value.content;
