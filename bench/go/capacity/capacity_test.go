@@ -22,7 +22,7 @@ import (
 // tiny returns options with short phases. The TTLs stay, so a busy machine causes no loss.
 func tiny(t *testing.T, arguments string) options {
 	server := filepath.Join(cmp.Or(os.Getenv("TENURE_BIN"), "../../../target/debug"), "tenured")
-	common := []string{"--server", server, "--dir", t.TempDir(), "--scale", "0.001", "--service-size", "5", "--steady", "500ms"}
+	common := []string{"--server", server, "--dir", t.TempDir(), "--scale", "0.001", "--steady", "500ms"}
 	o, err := parse(append(common, strings.Fields(arguments)...))
 	if err != nil {
 		t.Fatal(err)
@@ -74,7 +74,7 @@ func runHooked(ctx context.Context, t *testing.T, arguments string, before func(
 }
 
 func TestScenariosLoseNothing(t *testing.T) {
-	for _, arguments := range []string{"locks --clients 7", "patroni", "registry", "registry --heartbeats batched", "watchers"} {
+	for _, arguments := range []string{"locks", "patroni", "registry", "watchers"} {
 		t.Run(arguments, func(t *testing.T) {
 			t.Parallel()
 			found, err := runHooked(t.Context(), t, "--scenario "+arguments, func(context.Context, *cluster) error { return nil })
@@ -104,7 +104,7 @@ func TestVerificationNoticesALoss(t *testing.T) {
 		arguments, prefix string
 		want              losses
 	}{
-		{"locks --clients 4", lockKeys + "capacity%2F0%2F0/holder/", losses{{"locks lost in the cluster", 25}}},
+		{"locks --scale 0.002", lockKeys + "capacity%2F0%2F0/holder/", losses{{"locks lost in the cluster", locksPerClient}}},
 		{"patroni", patroniKeys + "pg1/leader", losses{{"leader keys lost in the cluster", 1}, {"member keys lost in the cluster", 1}}},
 		{"registry", registryKeys + "service-0/alive/", losses{{"registrations lost in the cluster", 1}}},
 	} {
@@ -146,7 +146,7 @@ func TestInterruptedRunCleansUp(t *testing.T) {
 }
 
 func TestInvalidFlagsAreRefused(t *testing.T) {
-	for _, arguments := range []string{"--scale 0", "--scale NaN", "--clients 100001", "--concurrency 0", "--service-size 0", "--heartbeats x", "--steady 1h", "locks"} {
+	for _, arguments := range []string{"--scale 0", "--scale NaN", "--steady 1h", "locks"} {
 		if _, err := parse(strings.Fields(arguments)); err == nil {
 			t.Errorf("%s was accepted", arguments)
 		}

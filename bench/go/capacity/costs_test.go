@@ -28,7 +28,7 @@ func startWithService(b *testing.B, instances int) (*servers.Member, string) {
 
 	_, _, err = (&cluster{members: planned[:1]}).leader(b.Context())
 	mustSucceed(b, err)
-	mustSucceed(b, populate(b.Context(), []string{member.Address()}, fleetService, instances, 32))
+	mustSucceed(b, populate(b.Context(), []string{member.Address()}, fleetService, instances))
 	return member, dns
 }
 

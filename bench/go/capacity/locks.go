@@ -3,7 +3,6 @@
 package main
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -14,7 +13,7 @@ import (
 )
 
 const (
-	fullLocks      = 100_000
+	fullClients    = 1_000
 	locksPerClient = 100
 	lockKeys       = "/_tenure/lock/"
 	// defaultTTL is the default of the library's sessions and of the registry's instances.
@@ -28,44 +27,28 @@ type locks struct {
 }
 
 func newLocks(o options) *locks {
-	count := o.scaled(fullLocks)
-	clients := cmp.Or(o.clients, max(count/locksPerClient, 1))
-
 	l := &locks{options: o}
-	for client := range clients {
-		share := (count + client) / clients
-		l.held = append(l.held, make([]*tenure.Locked, share))
+	for range o.scaled(fullClients) {
+		l.held = append(l.held, make([]*tenure.Locked, locksPerClient))
 	}
 	return l
 }
 
 func (l *locks) plan() plan {
 	return plan{
-		description: fmt.Sprintf("%d locks held by %d clients of the Go library", l.scaled(fullLocks), len(l.held)),
+		description: fmt.Sprintf("%d locks held by %d clients of the Go library", len(l.held)*locksPerClient, len(l.held)),
 		ttl:         defaultTTL,
 		connections: 2 * len(l.held),
 	}
 }
 
-// eachClient calls work for all clients, with the number of requests that each may have in flight.
-func (l *locks) eachClient(ctx context.Context, work func(client, concurrency int) error) error {
-	return parallel(ctx, len(l.held), l.concurrency, func(client int) error {
-		return work(client, max(l.concurrency/len(l.held), 1))
-	})
-}
-
 func (l *locks) rampUp(ctx context.Context, c *cluster, left *margin) error {
-	err := l.eachClient(ctx, func(client, concurrency int) error {
+	err := parallel(ctx, len(l.held), concurrency, func(client int) error {
 		db, err := c.open(ctx, client)
-		if err != nil {
-			return err
+		for index := 0; index < locksPerClient && err == nil; index++ {
+			l.held[client][index], err = db.Lock(fmt.Sprintf("capacity/%d/%d", client, index)).Acquire(ctx)
 		}
-
-		return parallel(ctx, len(l.held[client]), concurrency, func(index int) error {
-			held, err := db.Lock(fmt.Sprintf("capacity/%d/%d", client, index)).Acquire(ctx)
-			l.held[client][index] = held
-			return err
-		})
+		return err
 	})
 	if err != nil {
 		return err
@@ -109,10 +92,8 @@ func (l *locks) verify(ctx context.Context, c *cluster, out io.Writer) (losses, 
 // release releases all locks, and returns the number of keys that remain. A free lock has none.
 func (l *locks) release(ctx context.Context, c *cluster, out io.Writer) (int, error) {
 	started := time.Now()
-	err := l.eachClient(ctx, func(client, concurrency int) error {
-		held := l.held[client]
-		return parallel(ctx, len(held), concurrency, func(index int) error { return held[index].Release() })
-	})
+	held := slices.Concat(l.held...)
+	err := parallel(ctx, len(held), concurrency, func(index int) error { return held[index].Release() })
 	if err != nil {
 		return 0, fmt.Errorf("release: %w", err)
 	}

@@ -23,21 +23,19 @@ const (
 // scaleMax keeps a mistyped scale from exhausting the machine's memory.
 const scaleMax = 10
 
+// concurrency is the number of requests in flight while the load is built up.
+const concurrency = 64
+
 // options are the settings of one run.
 type options struct {
-	scenario     string
-	server       string
-	dir          string
-	scale        float64
-	clients      int
-	concurrency  int
-	serviceSize  int
-	heartbeats   string
-	memberWrites bool
-	steady       time.Duration
-	limit        time.Duration
+	scenario string
+	server   string
+	dir      string
+	scale    float64
+	steady   time.Duration
+	limit    time.Duration
 
-	// afterKill and interval follow from the scenario's TTL unless a test shortens them.
+	// afterKill follows from the scenario's TTL, and interval is Patroni's loop, unless a test shortens them.
 	afterKill time.Duration
 	interval  time.Duration
 }
@@ -78,11 +76,6 @@ func parse(arguments []string) (options, error) {
 	flags.StringVar(&o.server, "server", "tenured", "the server program")
 	flags.StringVar(&o.dir, "dir", os.TempDir(), "where the members' temporary directory is created")
 	flags.Float64Var(&o.scale, "scale", 1, "fraction of the full size")
-	flags.IntVar(&o.clients, "clients", 0, "locks: number of clients (default: one per 100 locks)")
-	flags.IntVar(&o.concurrency, "concurrency", 64, "concurrent requests while the load is built up")
-	flags.IntVar(&o.serviceSize, "service-size", 100, "registry: instances per service, and per host")
-	flags.StringVar(&o.heartbeats, "heartbeats", "library", "registry: library for one call per instance, or batched for one per host")
-	flags.BoolVar(&o.memberWrites, "member-writes", true, "patroni: each node rewrites its member key in each loop")
 	flags.DurationVar(&o.steady, "steady", 30*time.Second, "duration of the steady phase")
 	flags.DurationVar(&o.limit, "limit", 5*time.Minute, "time limit of the whole run")
 	if err := flags.Parse(arguments); err != nil {
@@ -94,14 +87,6 @@ func parse(arguments []string) (options, error) {
 		return o, fmt.Errorf("unexpected argument %q; see --help", flags.Arg(0))
 	case !(o.scale > 0 && o.scale <= scaleMax):
 		return o, fmt.Errorf("--scale must be above 0 and at most %d, got %v", scaleMax, o.scale)
-	case o.clients < 0 || o.clients > o.scaled(fullLocks):
-		return o, fmt.Errorf("--clients must be 1 to %d, the number of locks, got %d", o.scaled(fullLocks), o.clients)
-	case o.concurrency < 1:
-		return o, fmt.Errorf("--concurrency must be at least 1, got %d", o.concurrency)
-	case o.serviceSize < 1 || o.serviceSize > batchMax:
-		return o, fmt.Errorf("--service-size must be 1 to %d, got %d", batchMax, o.serviceSize)
-	case o.heartbeats != "batched" && o.heartbeats != "library":
-		return o, fmt.Errorf("--heartbeats must be batched or library, got %q", o.heartbeats)
 	case o.steady <= 0 || o.steady >= o.limit:
 		return o, fmt.Errorf("--steady must be positive and below --limit (%v), got %v", o.limit, o.steady)
 	}

@@ -52,7 +52,7 @@ func (p *patroni) plan() plan {
 }
 
 func (p *patroni) rampUp(ctx context.Context, c *cluster, left *margin) error {
-	return parallel(ctx, len(p.nodes)/nodesPerScope, p.concurrency, func(scope int) error {
+	return parallel(ctx, len(p.nodes)/nodesPerScope, concurrency, func(scope int) error {
 		for place := range nodesPerScope {
 			n := &node{
 				scenario: p, left: left, leads: place == 0,

@@ -137,10 +137,7 @@ func (n *node) afterRenewal(ctx context.Context) error {
 			return err
 		}
 	}
-	if n.scenario.memberWrites {
-		return n.putMember(ctx)
-	}
-	return nil
+	return n.putMember(ctx)
 }
 
 func (n *node) putMember(ctx context.Context) error {

@@ -3,12 +3,10 @@
 package main
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"io"
 	"slices"
-	"sync/atomic"
 	"time"
 
 	tenure "example.org/tenure.git/clients/go"
@@ -16,6 +14,8 @@ import (
 
 const (
 	fullServices = 200
+	// serviceSize is the number of instances per service, and per host.
+	serviceSize  = 100
 	registryKeys = "/_tenure/registry/"
 	// lateID is the instance that joins each service at the end, to show that its watcher still works.
 	lateID = "late"
@@ -27,20 +27,16 @@ type registry struct {
 	watchers []*tenure.Resolver
 	// rampRevision is the cluster's revision once all instances were registered.
 	rampRevision int64
-	// rejected counts the batched heartbeats whose outcome was not ALIVE.
-	rejected atomic.Int64
 }
 
 func newRegistry(o options) *registry {
-	o.interval = cmp.Or(o.interval, defaultTTL/3)
 	return &registry{options: o, watchers: make([]*tenure.Resolver, o.scaled(fullServices))}
 }
 
 func (r *registry) plan() plan {
 	services := len(r.watchers)
 	return plan{
-		description: fmt.Sprintf("%d instances in %d services, %d watchers, heartbeats: %s",
-			services*r.serviceSize, services, services, r.heartbeats),
+		description: fmt.Sprintf("%d instances in %d services, %d watchers", services*serviceSize, services, services),
 		ttl:         defaultTTL,
 		connections: 4 * services,
 	}
@@ -51,7 +47,7 @@ func serviceName(service int) string { return fmt.Sprintf("service-%d", service)
 // instancesOf returns the instances on a host.
 func (r *registry) instancesOf(host int) []tenure.Instance {
 	var instances []tenure.Instance
-	for place := range r.serviceSize {
+	for place := range serviceSize {
 		instances = append(instances, tenure.Instance{
 			Service: serviceName((host + place) % len(r.watchers)), ID: fmt.Sprintf("i%d-%d", host, place),
 			Host: fmt.Sprintf("host-%d.example", host), Port: 8000 + place,
@@ -62,7 +58,7 @@ func (r *registry) instancesOf(host int) []tenure.Instance {
 
 func (r *registry) rampUp(ctx context.Context, c *cluster, left *margin) error {
 	// The watchers start first, so that they receive every registration as a change.
-	err := parallel(ctx, len(r.watchers), r.concurrency, func(service int) error {
+	err := parallel(ctx, len(r.watchers), concurrency, func(service int) error {
 		db, err := c.open(ctx, service)
 		if err == nil {
 			r.watchers[service], err = db.Resolve(ctx, serviceName(service))
@@ -73,13 +69,7 @@ func (r *registry) rampUp(ctx context.Context, c *cluster, left *margin) error {
 		return err
 	}
 
-	err = parallel(ctx, len(r.watchers), r.concurrency, func(host int) error {
-		if r.heartbeats == "library" {
-			return r.registerThroughLibrary(ctx, c, host)
-		}
-		a := &agent{scenario: r, left: left, link: newGateway(c.endpoints(host), defaultTTL/2)}
-		return a.start(ctx, r.instancesOf(host))
-	})
+	err = parallel(ctx, len(r.watchers), concurrency, func(host int) error { return r.register(ctx, c, host) })
 	if err != nil {
 		return err
 	}
@@ -89,7 +79,7 @@ func (r *registry) rampUp(ctx context.Context, c *cluster, left *margin) error {
 	return err
 }
 
-func (r *registry) registerThroughLibrary(ctx context.Context, c *cluster, host int) error {
+func (r *registry) register(ctx context.Context, c *cluster, host int) error {
 	db, err := c.open(ctx, host)
 	if err != nil {
 		return err
@@ -123,7 +113,7 @@ func (r *registry) verify(ctx context.Context, c *cluster, _ io.Writer) (losses,
 		}
 	}
 
-	found := losses{{"registrations lost in the cluster", lost}, {"heartbeats rejected", int(r.rejected.Load())}}
+	found := losses{{"registrations lost in the cluster", lost}}
 	if found.total() > 0 {
 		return found, nil
 	}
@@ -134,7 +124,7 @@ func (r *registry) verify(ctx context.Context, c *cluster, _ io.Writer) (losses,
 // verifyWatchers adds an instance to each service, and counts the watchers that do not come to list
 // exactly that one and the expected ones.
 func (r *registry) verifyWatchers(ctx context.Context, c *cluster, expected map[string][]string) (int, error) {
-	err := parallel(ctx, len(r.watchers), r.concurrency, func(service int) error {
+	err := parallel(ctx, len(r.watchers), concurrency, func(service int) error {
 		_, err := c.inspector.Register(ctx, tenure.Instance{Service: serviceName(service), ID: lateID, TTL: time.Hour})
 		return err
 	})

@@ -39,19 +39,19 @@ func (w *watchers) plan() plan {
 		description: fmt.Sprintf("%d watchers of %d instances, of which %d are replaced",
 			len(w.streams), w.scaled(fullInstances), w.scaled(fullDeployed)),
 		ttl:         bystanderTTL,
-		connections: len(w.streams) + w.concurrency,
+		connections: len(w.streams) + concurrency,
 	}
 }
 
 func (w *watchers) rampUp(ctx context.Context, c *cluster, left *margin) error {
-	if err := populate(ctx, c.endpoints(0), fleetService, w.scaled(fullInstances), w.concurrency); err != nil {
+	if err := populate(ctx, c.endpoints(0), fleetService, w.scaled(fullInstances)); err != nil {
 		return err
 	}
 	if err := w.startBystander(ctx, c, left); err != nil {
 		return err
 	}
 
-	err := parallel(ctx, len(w.streams), w.concurrency, func(index int) error {
+	err := parallel(ctx, len(w.streams), concurrency, func(index int) error {
 		return w.streams[index].start(ctx, c.endpoints(index), fleetService)
 	})
 	if err == nil {
@@ -140,7 +140,7 @@ func (w *watchers) verify(ctx context.Context, c *cluster, out io.Writer) (losse
 }
 
 // populate registers instances that need no heartbeats during a run.
-func populate(ctx context.Context, endpoints []string, service string, count, concurrency int) error {
+func populate(ctx context.Context, endpoints []string, service string, count int) error {
 	return parallel(ctx, concurrency, concurrency, func(first int) error {
 		link := newGateway(endpoints, time.Minute)
 		defer link.close()
