@@ -6,7 +6,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"io"
 	"os"
 	"path/filepath"
 	"slices"
@@ -38,11 +37,11 @@ type hooked struct {
 	before func(context.Context, *cluster) error
 }
 
-func (h hooked) verify(ctx context.Context, c *cluster, out io.Writer) (losses, error) {
+func (h hooked) verify(ctx context.Context, c *cluster) (losses, error) {
 	if err := h.before(ctx, c); err != nil {
 		return nil, err
 	}
-	return h.scenario.verify(ctx, c, out)
+	return h.scenario.verify(ctx, c)
 }
 
 // runHooked runs a scenario, and checks that it leaves no process and no data.

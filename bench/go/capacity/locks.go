@@ -5,7 +5,6 @@ package main
 import (
 	"context"
 	"fmt"
-	"io"
 	"slices"
 	"time"
 
@@ -42,30 +41,17 @@ func (l *locks) plan() plan {
 	}
 }
 
-func (l *locks) rampUp(ctx context.Context, c *cluster, left *margin) error {
-	err := parallel(ctx, len(l.held), concurrency, func(client int) error {
+func (l *locks) rampUp(ctx context.Context, c *cluster) error {
+	return parallel(ctx, len(l.held), concurrency, func(client int) error {
 		db, err := c.open(ctx, client)
 		for index := 0; index < locksPerClient && err == nil; index++ {
 			l.held[client][index], err = db.Lock(fmt.Sprintf("capacity/%d/%d", client, index)).Acquire(ctx)
 		}
 		return err
 	})
-	if err != nil {
-		return err
-	}
-
-	// All locks of a client share its session, so one of them tells the time that is left.
-	go func() {
-		for sleep(ctx, 100*time.Millisecond) == nil {
-			for _, held := range l.held {
-				left.note(held[0].Remaining())
-			}
-		}
-	}()
-	return nil
 }
 
-func (l *locks) verify(ctx context.Context, c *cluster, out io.Writer) (losses, error) {
+func (l *locks) verify(ctx context.Context, c *cluster) (losses, error) {
 	stored, err := c.list(ctx, lockKeys)
 	if err != nil {
 		return nil, err
@@ -85,19 +71,17 @@ func (l *locks) verify(ctx context.Context, c *cluster, out io.Writer) (losses, 
 	if found.total() > 0 {
 		return found, nil
 	}
-	remaining, err := l.release(ctx, c, out)
+	remaining, err := l.release(ctx, c)
 	return append(found, loss{"keys left after the release", remaining}), err
 }
 
 // release releases all locks, and returns the number of keys that remain. A free lock has none.
-func (l *locks) release(ctx context.Context, c *cluster, out io.Writer) (int, error) {
-	started := time.Now()
+func (l *locks) release(ctx context.Context, c *cluster) (int, error) {
 	held := slices.Concat(l.held...)
 	err := parallel(ctx, len(held), concurrency, func(index int) error { return held[index].Release() })
 	if err != nil {
 		return 0, fmt.Errorf("release: %w", err)
 	}
-	row(out, "release", "%.1f s", time.Since(started).Seconds())
 
 	stored, err := c.list(ctx, lockKeys)
 	return len(stored), err

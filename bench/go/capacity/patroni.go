@@ -6,7 +6,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"io"
 	"path"
 	"slices"
 	"strconv"
@@ -35,7 +34,7 @@ type patroni struct {
 	// quiet ends the writes, so that watchers can reach a final state. Renewals continue.
 	quiet atomic.Bool
 	// What the nodes have seen.
-	expired, demotions, failedCalls atomic.Int64
+	expired, demotions atomic.Int64
 }
 
 func newPatroni(o options) *patroni {
@@ -51,11 +50,11 @@ func (p *patroni) plan() plan {
 	}
 }
 
-func (p *patroni) rampUp(ctx context.Context, c *cluster, left *margin) error {
+func (p *patroni) rampUp(ctx context.Context, c *cluster) error {
 	return parallel(ctx, len(p.nodes)/nodesPerScope, concurrency, func(scope int) error {
 		for place := range nodesPerScope {
 			n := &node{
-				scenario: p, left: left, leads: place == 0,
+				scenario: p, leads: place == 0,
 				prefix: fmt.Sprintf("%spg%d/", patroniKeys, scope), name: fmt.Sprintf("n%d", place+1),
 				// Not the node's own number, which would put all primaries on one member.
 				link: newGateway(c.endpoints(scope+place), retryTimeout),
@@ -70,7 +69,7 @@ func (p *patroni) rampUp(ctx context.Context, c *cluster, left *margin) error {
 	})
 }
 
-func (p *patroni) verify(ctx context.Context, c *cluster, out io.Writer) (losses, error) {
+func (p *patroni) verify(ctx context.Context, c *cluster) (losses, error) {
 	p.quiet.Store(true)
 
 	var stored map[string]tenure.Pair
@@ -84,9 +83,7 @@ func (p *patroni) verify(ctx context.Context, c *cluster, out io.Writer) (losses
 
 	// A node never takes a second lease, so a key on its lease shows that the lease has lasted.
 	var members, leaders int
-	var events int64
 	for _, n := range p.nodes {
-		events += n.cache.events.Load()
 		if strconv.FormatInt(stored[n.memberKey()].Lease, 10) != n.lease {
 			members++
 		}
@@ -96,8 +93,6 @@ func (p *patroni) verify(ctx context.Context, c *cluster, out io.Writer) (losses
 		}
 	}
 
-	row(out, "events delivered", "%d", events)
-	row(out, "calls that failed after all retries", "%d", p.failedCalls.Load())
 	return losses{
 		{"member keys lost in the cluster", members},
 		{"leader keys lost in the cluster", leaders},

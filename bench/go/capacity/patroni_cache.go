@@ -7,7 +7,6 @@ import (
 	"encoding/json"
 	"maps"
 	"sync"
-	"sync/atomic"
 	"time"
 )
 
@@ -35,8 +34,6 @@ type cache struct {
 	keys revisions
 	// stream is the connection of the latest watch, or nil.
 	stream *connection
-	// events counts the changes that watches have delivered.
-	events atomic.Int64
 }
 
 // prefixRange returns the range of a prefix that ends with a slash.
@@ -109,7 +106,6 @@ func (c *cache) watch(ctx context.Context, address, prefix, revision string) {
 }
 
 func (c *cache) apply(message watchMessage) {
-	c.events.Add(int64(len(message.Result.Events)))
 
 	c.lock.Lock()
 	defer c.lock.Unlock()

@@ -20,7 +20,6 @@ const (
 
 type node struct {
 	scenario *patroni
-	left     *margin
 	prefix   string
 	name     string
 	leads    bool
@@ -28,8 +27,6 @@ type node struct {
 	cache    cache
 
 	lease string
-	// renewed is when the last confirmed renewal was sent.
-	renewed time.Time
 	// moved is set from a change of the endpoint until the next loop.
 	moved atomic.Bool
 }
@@ -50,7 +47,7 @@ func (n *node) start(ctx context.Context) error {
 		}
 	}
 
-	n.renewed = time.Now()
+	granted := time.Now()
 	lease, err := n.link.grant(ctx, patroniTTL)
 	if err != nil {
 		return err
@@ -71,7 +68,7 @@ func (n *node) start(ctx context.Context) error {
 			return err
 		}
 	}
-	go n.loop(ctx)
+	go n.loop(ctx, granted)
 	return nil
 }
 
@@ -93,17 +90,14 @@ func (n *node) bootstrap(ctx context.Context) error {
 }
 
 // loop runs Patroni's main loop until the lease is lost. The nodes' loops are spread over the interval.
-func (n *node) loop(ctx context.Context) {
+func (n *node) loop(ctx context.Context, granted time.Time) {
 	p := n.scenario
-	next := n.renewed.Add(rand.N(p.interval))
+	next := granted.Add(rand.N(p.interval))
 	for sleep(ctx, time.Until(next)) == nil {
 		next = time.Now().Add(p.interval)
 
-		sent := time.Now()
 		alive, err := n.link.keepAlive(ctx, n.lease)
-		n.left.note(patroniTTL - time.Since(n.renewed))
 		if err != nil {
-			p.failedCalls.Add(1)
 			if n.leads {
 				p.demotions.Add(1)
 			}
@@ -113,11 +107,9 @@ func (n *node) loop(ctx context.Context) {
 			p.expired.Add(1)
 			return
 		}
-		n.renewed = sent
 
-		if n.afterRenewal(ctx) != nil {
-			p.failedCalls.Add(1)
-		}
+		// The next loop repeats what has failed.
+		_ = n.afterRenewal(ctx)
 	}
 }
 

@@ -5,7 +5,6 @@ package main
 import (
 	"context"
 	"fmt"
-	"io"
 	"slices"
 	"time"
 
@@ -56,7 +55,7 @@ func (r *registry) instancesOf(host int) []tenure.Instance {
 	return instances
 }
 
-func (r *registry) rampUp(ctx context.Context, c *cluster, left *margin) error {
+func (r *registry) rampUp(ctx context.Context, c *cluster) error {
 	// The watchers start first, so that they receive every registration as a change.
 	err := parallel(ctx, len(r.watchers), concurrency, func(service int) error {
 		db, err := c.open(ctx, service)
@@ -93,7 +92,7 @@ func (r *registry) register(ctx context.Context, c *cluster, host int) error {
 	return nil
 }
 
-func (r *registry) verify(ctx context.Context, c *cluster, _ io.Writer) (losses, error) {
+func (r *registry) verify(ctx context.Context, c *cluster) (losses, error) {
 	stored, err := c.list(ctx, registryKeys)
 	if err != nil {
 		return nil, err

@@ -7,7 +7,6 @@ import (
 	"context"
 	"fmt"
 	"io"
-	"sync"
 	"time"
 )
 
@@ -20,9 +19,9 @@ type scenario interface {
 	// plan describes the load.
 	plan() plan
 	// rampUp starts all clients. They run until the context ends.
-	rampUp(ctx context.Context, c *cluster, left *margin) error
+	rampUp(ctx context.Context, c *cluster) error
 	// verify compares the cluster's state with what the clients were granted.
-	verify(ctx context.Context, c *cluster, out io.Writer) (losses, error)
+	verify(ctx context.Context, c *cluster) (losses, error)
 }
 
 type plan struct {
@@ -70,7 +69,7 @@ func run(ctx context.Context, o options, load scenario, out io.Writer) (losses, 
 		return nil, c.explain(ctx, err)
 	}
 
-	found, err := load.verify(ctx, c, out)
+	found, err := load.verify(ctx, c)
 	for _, each := range found {
 		row(out, each.kind, "%d", each.count)
 	}
@@ -88,8 +87,7 @@ func run(ctx context.Context, o options, load scenario, out io.Writer) (losses, 
 
 // applyLoad runs the ramp, the steady phase and the phase after the kill.
 func applyLoad(ctx context.Context, o options, load scenario, c *cluster, out io.Writer) error {
-	var left margin
-	err := measure(ctx, "ramp", c, &left, out, func() error { return load.rampUp(ctx, c, &left) })
+	err := measure(ctx, "ramp", c, out, func() error { return load.rampUp(ctx, c) })
 	if err != nil {
 		return err
 	}
@@ -98,7 +96,7 @@ func applyLoad(ctx context.Context, o options, load scenario, c *cluster, out io
 	if err != nil {
 		return err
 	}
-	if err := measure(ctx, "steady", c, &left, out, func() error { return sleep(ctx, o.steady) }); err != nil {
+	if err := measure(ctx, "steady", c, out, func() error { return sleep(ctx, o.steady) }); err != nil {
 		return err
 	}
 
@@ -110,7 +108,7 @@ func applyLoad(ctx context.Context, o options, load scenario, c *cluster, out io
 	leader.Kill()
 	row(out, "killed", "%s", leader.Name())
 
-	return measure(ctx, "after the kill", c, &left, out, func() error {
+	return measure(ctx, "after the kill", c, out, func() error {
 		if err := renewals.await(ctx, c); err != nil {
 			return err
 		}
@@ -120,7 +118,7 @@ func applyLoad(ctx context.Context, o options, load scenario, c *cluster, out io
 }
 
 // measure runs one phase, and prints its duration and what each process used.
-func measure(ctx context.Context, phase string, c *cluster, left *margin, out io.Writer, work func() error) error {
+func measure(ctx context.Context, phase string, c *cluster, out io.Writer, work func() error) error {
 	before, err := sampleUsage(c)
 	if err != nil {
 		return err
@@ -140,36 +138,9 @@ func measure(ctx context.Context, phase string, c *cluster, left *margin, out io
 	row(out, phase, "%.1f s; then %s leads in term %s", after.at.Sub(before.at).Seconds(), leader.Name(), term)
 	row(out, "  CPU (cores)", "%s", after.coresSince(before))
 	row(out, "  peak RSS (MiB)", "%s", after.peaks())
-	if least, known := left.take(); known {
-		row(out, "  least time left on a lease", "%.1f s", least.Seconds())
-	}
 	return nil
 }
 
 func row(out io.Writer, label, format string, values ...any) {
 	fmt.Fprintf(out, "%-40s %s\n", label, fmt.Sprintf(format, values...))
-}
-
-// margin is the least time that any client had left on its lease.
-type margin struct {
-	lock  sync.Mutex
-	least time.Duration
-	known bool
-}
-
-func (m *margin) note(left time.Duration) {
-	m.lock.Lock()
-	defer m.lock.Unlock()
-	if !m.known || left < m.least {
-		m.least, m.known = left, true
-	}
-}
-
-// take returns the least time since its last call, and false if none was noted.
-func (m *margin) take() (time.Duration, bool) {
-	m.lock.Lock()
-	defer m.lock.Unlock()
-	known := m.known
-	m.known = false
-	return m.least, known
 }

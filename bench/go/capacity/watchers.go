@@ -5,7 +5,6 @@ package main
 import (
 	"context"
 	"fmt"
-	"io"
 	"sync/atomic"
 	"time"
 )
@@ -26,8 +25,7 @@ type watchers struct {
 	streams  []instanceWatch
 	deployed chan error
 
-	longestRenewal atomic.Int64
-	hasLostLease   atomic.Bool
+	hasLostLease atomic.Bool
 }
 
 func newWatchers(o options) *watchers {
@@ -43,11 +41,11 @@ func (w *watchers) plan() plan {
 	}
 }
 
-func (w *watchers) rampUp(ctx context.Context, c *cluster, left *margin) error {
+func (w *watchers) rampUp(ctx context.Context, c *cluster) error {
 	if err := populate(ctx, c.endpoints(0), fleetService, w.scaled(fullInstances)); err != nil {
 		return err
 	}
-	if err := w.startBystander(ctx, c, left); err != nil {
+	if err := w.startBystander(ctx, c); err != nil {
 		return err
 	}
 
@@ -61,10 +59,9 @@ func (w *watchers) rampUp(ctx context.Context, c *cluster, left *margin) error {
 }
 
 // startBystander renews a lease until the context ends.
-func (w *watchers) startBystander(ctx context.Context, c *cluster, left *margin) error {
+func (w *watchers) startBystander(ctx context.Context, c *cluster) error {
 	link := newGateway(c.endpoints(0), 3*bystanderTTL)
 	context.AfterFunc(ctx, link.close)
-	renewed := time.Now()
 	lease, err := link.grant(ctx, bystanderTTL)
 	if err != nil {
 		return err
@@ -72,15 +69,11 @@ func (w *watchers) startBystander(ctx context.Context, c *cluster, left *margin)
 
 	go func() {
 		for sleep(ctx, bystanderInterval) == nil {
-			sent := time.Now()
 			isAlive, err := link.keepAlive(ctx, lease)
-			w.longestRenewal.Store(max(w.longestRenewal.Load(), int64(time.Since(sent))))
-			left.note(bystanderTTL - time.Since(renewed))
 			if err != nil || !isAlive {
 				w.hasLostLease.Store(true)
 				return
 			}
-			renewed = sent
 		}
 	}()
 	return nil
@@ -107,7 +100,7 @@ func (w *watchers) deploy(ctx context.Context, c *cluster) error {
 	return nil
 }
 
-func (w *watchers) verify(ctx context.Context, c *cluster, out io.Writer) (losses, error) {
+func (w *watchers) verify(ctx context.Context, c *cluster) (losses, error) {
 	if err := <-w.deployed; err != nil {
 		return nil, fmt.Errorf("deployment: %w", err)
 	}
@@ -131,7 +124,6 @@ func (w *watchers) verify(ctx context.Context, c *cluster, out io.Writer) (losse
 		return count, nil
 	})
 
-	row(out, "longest renewal of a bystander", "%d ms", time.Duration(w.longestRenewal.Load()).Milliseconds())
 	lostLeases := 0
 	if w.hasLostLease.Load() {
 		lostLeases = 1
