@@ -54,8 +54,8 @@ func runHooked(ctx context.Context, t *testing.T, arguments string, before func(
 
 	var members []*servers.Member
 	found, err := run(ctx, o, hooked{load, func(ctx context.Context, c *cluster) error {
-		members = c.members
-		if running := len(c.running()); running != memberCount-1 {
+		members = c.Members
+		if running := len(c.Running()); running != memberCount-1 {
 			t.Errorf("%d members run after the kill", running)
 		}
 		return before(ctx, c)

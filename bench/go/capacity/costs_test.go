@@ -21,13 +21,13 @@ func mustSucceed(b *testing.B, err error) {
 func BenchmarkWatchers(b *testing.B) {
 	const instances, watchers = 1_000, 1_000
 
-	planned, err := servers.Plan(b.TempDir(), "member", 1)
+	c, err := servers.Plan(b.TempDir(), "tenure", 1)
 	mustSucceed(b, err)
-	member := planned[0]
+	defer c.Stop()
+	member := c.Members[0]
 	server := filepath.Join(cmp.Or(os.Getenv("TENURE_BIN"), "../../../target/release"), "tenured")
-	mustSucceed(b, member.Start(member.EtcdCommand(server, planned), func() {}))
-	b.Cleanup(func() { servers.Stop(planned) })
-	_, _, err = (&cluster{members: planned}).leader(b.Context())
+	mustSucceed(b, c.Start(servers.EtcdCommand(server), func(err error) { b.Error(err) }))
+	_, err = c.Leader(b.Context(), servers.IsEtcdLeader)
 	mustSucceed(b, err)
 
 	endpoints := []string{member.Address()}

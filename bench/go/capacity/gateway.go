@@ -23,12 +23,6 @@ const retryPause = 100 * time.Millisecond
 // object is a JSON object. Values of type []byte are encoded as base64, as the gateway expects.
 type object = map[string]any
 
-type header struct {
-	MemberID string `json:"member_id"`
-	RaftTerm string `json:"raft_term"`
-	Revision string
-}
-
 // refusal is an error response that another attempt would not change.
 type refusal struct{ error }
 

@@ -46,7 +46,7 @@ func (c *cache) load(ctx context.Context, link *gateway, prefix string) (string,
 	request := prefixRange(prefix)
 	request["serializable"] = true
 	var response struct {
-		Header header
+		Header struct{ Revision string }
 		KVs    []keyValue
 	}
 	if err := link.call(ctx, "/v3/kv/range", request, &response); err != nil {

@@ -22,7 +22,7 @@ func newProbe(ctx context.Context, c *cluster, ttl time.Duration) (probe, error)
 
 // await returns once a renewal has succeeded through each running member.
 func (p probe) await(ctx context.Context, c *cluster) error {
-	members := c.running()
+	members := c.Running()
 	return parallel(ctx, len(members), len(members), func(index int) error {
 		link := newGateway([]string{members[index].Address()}, 10*time.Second)
 		defer link.close()
@@ -32,7 +32,7 @@ func (p probe) await(ctx context.Context, c *cluster) error {
 			if err == nil && !alive {
 				return errors.New("the probe's lease is gone")
 			}
-			if err == nil || ctx.Err() != nil || members[index].Crashed() {
+			if err == nil || ctx.Err() != nil {
 				return err
 			}
 			_ = sleep(ctx, 10*time.Millisecond)

@@ -8,6 +8,8 @@ import (
 	"fmt"
 	"io"
 	"time"
+
+	"example.org/tenure.git/bench/go/internal/servers"
 )
 
 // afterTTL is how long a run continues beyond one TTL after the kill, so that a lease that was not
@@ -56,17 +58,24 @@ func run(ctx context.Context, o options, load scenario, out io.Writer) (losses, 
 	}
 	row(out, o.scenario, "%s", load.plan().description)
 
-	c, err := startCluster(ctx, o.server, o.dir)
+	planned, err := servers.Plan(o.dir, "tenure", memberCount)
 	if err != nil {
 		return nil, err
 	}
-	defer c.stop()
-	for _, m := range c.members {
+	ctx, fail := context.WithCancelCause(ctx)
+	defer fail(nil)
+
+	c := &cluster{Cluster: planned}
+	defer c.Stop()
+	if err := c.start(ctx, o.server, fail); err != nil {
+		return nil, err
+	}
+	for _, m := range c.Members {
 		row(out, m.Name(), "pid %d, %s", m.Pid(), m.Address())
 	}
 
 	if err := applyLoad(ctx, o, load, c, out); err != nil {
-		return nil, c.explain(ctx, err)
+		return nil, cmp.Or(context.Cause(ctx), err)
 	}
 
 	found, err := load.verify(ctx, c)
@@ -74,7 +83,7 @@ func run(ctx context.Context, o options, load scenario, out io.Writer) (losses, 
 		row(out, each.kind, "%d", each.count)
 	}
 	if err != nil {
-		return nil, c.explain(ctx, fmt.Errorf("verification: %w", err))
+		return nil, fmt.Errorf("verification: %w", cmp.Or(context.Cause(ctx), err))
 	}
 
 	if found.total() > 0 {
@@ -87,7 +96,7 @@ func run(ctx context.Context, o options, load scenario, out io.Writer) (losses, 
 
 // applyLoad runs the ramp, the steady phase and the phase after the kill.
 func applyLoad(ctx context.Context, o options, load scenario, c *cluster, out io.Writer) error {
-	err := measure(ctx, "ramp", c, out, func() error { return load.rampUp(ctx, c) })
+	err := measure("ramp", c, out, func() error { return load.rampUp(ctx, c) })
 	if err != nil {
 		return err
 	}
@@ -96,19 +105,19 @@ func applyLoad(ctx context.Context, o options, load scenario, c *cluster, out io
 	if err != nil {
 		return err
 	}
-	if err := measure(ctx, "steady", c, out, func() error { return sleep(ctx, o.steady) }); err != nil {
+	if err := measure("steady", c, out, func() error { return sleep(ctx, o.steady) }); err != nil {
 		return err
 	}
 
-	leader, _, err := c.leader(ctx)
+	leader, err := c.Leader(ctx, servers.IsEtcdLeader)
 	if err != nil {
 		return err
 	}
 	killed := time.Now()
-	leader.Kill()
-	row(out, "killed", "%s", leader.Name())
+	c.Members[leader].Kill()
+	row(out, "killed", "%s", c.Members[leader].Name())
 
-	return measure(ctx, "after the kill", c, out, func() error {
+	return measure("after the kill", c, out, func() error {
 		if err := renewals.await(ctx, c); err != nil {
 			return err
 		}
@@ -118,7 +127,7 @@ func applyLoad(ctx context.Context, o options, load scenario, c *cluster, out io
 }
 
 // measure runs one phase, and prints its duration and what each process used.
-func measure(ctx context.Context, phase string, c *cluster, out io.Writer, work func() error) error {
+func measure(phase string, c *cluster, out io.Writer, work func() error) error {
 	before, err := sampleUsage(c)
 	if err != nil {
 		return err
@@ -131,11 +140,7 @@ func measure(ctx context.Context, phase string, c *cluster, out io.Writer, work 
 		return err
 	}
 
-	leader, term, err := c.leader(ctx)
-	if err != nil {
-		return err
-	}
-	row(out, phase, "%.1f s; then %s leads in term %s", after.at.Sub(before.at).Seconds(), leader.Name(), term)
+	row(out, phase, "%.1f s", after.at.Sub(before.at).Seconds())
 	row(out, "  CPU (cores)", "%s", after.coresSince(before))
 	row(out, "  peak RSS (MiB)", "%s", after.peaks())
 	return nil

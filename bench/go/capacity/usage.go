@@ -30,7 +30,7 @@ type sample struct {
 
 func sampleUsage(c *cluster) (sample, error) {
 	taken := sample{at: time.Now()}
-	for _, m := range c.running() {
+	for _, m := range c.Running() {
 		used, err := readUsage(m.Name(), m.Pid())
 		if err != nil {
 			return taken, err

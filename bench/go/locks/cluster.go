@@ -4,23 +4,17 @@ package main
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
-	"fmt"
 	"net"
-	"os"
 	"time"
 
 	"example.org/tenure.git/bench/go/internal/servers"
 )
 
-const (
-	startTimeout = 90 * time.Second
-	probeTimeout = 5 * time.Second
-)
-
 type cluster struct {
 	system
-	members []*servers.Member
+	*servers.Cluster
 	// roundTrip is the distance between any two members, or 0.
 	roundTrip time.Duration
 	// allEndpoints gives the clients of a workload all members instead of one.
@@ -39,14 +33,9 @@ func (u usage) since(earlier usage) usage {
 	return usage{servers: u.servers - earlier.servers, clients: u.clients - earlier.clients}
 }
 
-// start starts the members below dir and waits until each grants a lock. It calls fail when a member
-// exits. The caller must call stop, also after an error.
-func (c *cluster) start(ctx context.Context, dir string, size int, fail func(error)) (err error) {
-	if c.members, err = servers.Plan(dir, c.name, size); err != nil {
-		return err
-	}
-
-	for _, member := range c.members {
+// start starts the planned members and waits until each grants a lock. It calls fail when one exits.
+func (c *cluster) start(ctx context.Context, fail func(error)) (err error) {
+	for _, member := range c.Members {
 		if member.IsFar = c.roundTrip > 0; member.IsFar {
 			err = errors.Join(err, delayPort(ctx, member.FarClientPort, member.ClientPort, c.roundTrip),
 				delayPort(ctx, member.FarPeerPort, member.PeerPort, c.roundTrip))
@@ -56,57 +45,13 @@ func (c *cluster) start(ctx context.Context, dir string, size int, fail func(err
 		return err
 	}
 
-	for _, member := range c.members {
-		if err := c.spawn(member, fail); err != nil {
-			return fmt.Errorf("cannot start %s: %w", c.name, err)
-		}
-	}
-	for _, member := range c.members {
-		if err := c.awaitReady(ctx, member); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-func (c *cluster) spawn(self *servers.Member, fail func(error)) error {
-	if err := os.Mkdir(self.Dir, 0o700); err != nil {
+	if err := c.Start(c.command, fail); err != nil {
 		return err
 	}
-	words, err := c.command(self, c.members)
-	if err != nil {
-		return err
-	}
-
-	return self.Start(words, func() {
-		fail(fmt.Errorf("%s member %d exited (%v); its log ends with:\n%s", c.name, self.ID, self.ExitState(), self.LogTail()))
-	})
+	return c.Await(ctx, c.probe)
 }
 
-func (c *cluster) awaitReady(ctx context.Context, self *servers.Member) error {
-	deadline := time.Now().Add(startTimeout)
-	for attempt := 0; ; attempt++ {
-		// A failed attempt may leave its lock held, so each has its own.
-		err := c.probe(ctx, self, fmt.Sprintf("ready-%d-%d", self.ID, attempt))
-		if err == nil {
-			return nil
-		}
-		if time.Now().After(deadline) {
-			return fmt.Errorf("%s member %d granted no lock within %v: %w; its log ends with:\n%s", c.name, self.ID, startTimeout, err, self.LogTail())
-		}
-
-		select {
-		case <-ctx.Done():
-			return context.Cause(ctx)
-		case <-time.After(100 * time.Millisecond):
-		}
-	}
-}
-
-func (c *cluster) probe(ctx context.Context, self *servers.Member, lock string) error {
-	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
-	defer cancel()
-
+func (c *cluster) probe(ctx context.Context, self *servers.Member) error {
 	// The libraries back off after a refused connection, which would delay the start.
 	connection, err := new(net.Dialer).DialContext(ctx, "tcp", self.Address())
 	if err != nil {
@@ -114,7 +59,8 @@ func (c *cluster) probe(ctx context.Context, self *servers.Member, lock string) 
 	}
 	connection.Close()
 
-	client, err := c.connect(ctx, self.Address(), []string{lock})
+	// A failed attempt may leave its lock held, so each has its own.
+	client, err := c.connect(ctx, self.Address(), []string{"ready-" + rand.Text()})
 	if err != nil {
 		return err
 	}
@@ -125,28 +71,20 @@ func (c *cluster) probe(ctx context.Context, self *servers.Member, lock string) 
 // addresses returns the client addresses, the leader's first.
 func (c *cluster) addresses(ctx context.Context) ([]string, error) {
 	var addresses []string
-	for _, member := range c.members {
+	for _, member := range c.Members {
 		addresses = append(addresses, member.Address())
 	}
 	if len(addresses) == 1 {
 		return addresses, nil
 	}
 
-	for i, address := range addresses {
-		isLeader, err := c.isLeader(ctx, address)
-		if err != nil {
-			return nil, err
-		}
-		if isLeader {
-			return rotated(addresses, i), nil
-		}
-	}
-	return nil, errors.New("the cluster has no leader")
+	leader, err := c.Leader(ctx, c.isLeader)
+	return rotated(addresses, leader), err
 }
 
 // usage returns the CPU time that the members and the clients' process have used.
 func (c *cluster) usage(clientPid int) (total usage, err error) {
-	for _, member := range c.members {
+	for _, member := range c.Members {
 		used, err := servers.CPUTime(member.Pid())
 		if err != nil {
 			return usage{}, err
@@ -157,6 +95,3 @@ func (c *cluster) usage(clientPid int) (total usage, err error) {
 	total.clients, err = servers.CPUTime(clientPid)
 	return total, err
 }
-
-// stop ends the members and waits for them.
-func (c *cluster) stop() { servers.Stop(c.members) }

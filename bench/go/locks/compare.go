@@ -11,6 +11,8 @@ import (
 	"runtime/pprof"
 	"slices"
 	"time"
+
+	"example.org/tenure.git/bench/go/internal/servers"
 )
 
 // compare runs the whole comparison. It leaves no server and no data behind.
@@ -27,12 +29,6 @@ func compare(ctx context.Context, s *settings, progress io.Writer) (_ *report, e
 		return compareSites(ctx, s, progress)
 	}
 
-	dir, err := os.MkdirTemp(s.dir, "bench-locks-")
-	if err != nil {
-		return nil, err
-	}
-	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
-
 	ctx, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
 
@@ -40,9 +36,12 @@ func compare(ctx context.Context, s *settings, progress io.Writer) (_ *report, e
 	for _, system := range s.systems {
 		fmt.Fprintf(progress, "starting %s, then warming it up for %v\n", system, system.warmup)
 		c := &cluster{system: system, allEndpoints: s.allEndpoints}
-		defer c.stop()
+		if c.Cluster, err = servers.Plan(s.dir, c.name, s.members); err != nil {
+			return nil, err
+		}
+		defer c.Stop()
 
-		if err := c.start(ctx, dir, s.members, fail); err != nil {
+		if err := c.start(ctx, fail); err != nil {
 			return nil, err
 		}
 		if s.driver != "" {

@@ -34,9 +34,9 @@ func requireNoData(t *testing.T, s *settings) {
 
 // fakeCluster returns a cluster without processes whose clients call do with their address.
 func fakeCluster(size int, do func(address string, work func()) error) *cluster {
-	c := &cluster{}
+	c := &cluster{Cluster: &servers.Cluster{}}
 	for i := range size {
-		c.members = append(c.members, &servers.Member{ClientPort: i + 1})
+		c.Members = append(c.Members, &servers.Member{ClientPort: i + 1})
 	}
 
 	c.isLeader = func(_ context.Context, address string) (bool, error) { return address == servers.Loopback(size), nil }

@@ -4,11 +4,8 @@ package main
 
 import (
 	"context"
-	"strings"
 
-	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
-	"go.uber.org/zap"
 
 	"example.org/tenure.git/bench/go/internal/servers"
 )
@@ -20,34 +17,14 @@ func etcdSystem(s *settings) system {
 		installed: func() error {
 			return requireProgram(s.etcd, "run .ci/fetch/etcd-newest.sh and set --etcd, or install the Debian package etcd-server")
 		},
-		command: func(self *servers.Member, all []*servers.Member) ([]string, error) {
-			return self.EtcdCommand(s.etcd, all), nil
-		},
-		isLeader: isEtcdLeader,
+		command:  servers.EtcdCommand(s.etcd),
+		isLeader: servers.IsEtcdLeader,
 		connect:  connectEtcd,
 	}
 }
 
-func dialEtcd(ctx context.Context, address string) (*clientv3.Client, error) {
-	return clientv3.New(clientv3.Config{Endpoints: strings.Split(address, ","), Context: ctx, Logger: zap.NewNop()})
-}
-
-func isEtcdLeader(ctx context.Context, address string) (bool, error) {
-	connection, err := dialEtcd(ctx, address)
-	if err != nil {
-		return false, err
-	}
-	defer connection.Close()
-
-	status, err := connection.Status(ctx, address)
-	if err != nil {
-		return false, err
-	}
-	return status.Leader == status.Header.MemberId, nil
-}
-
 func connectEtcd(ctx context.Context, address string, names []string) (*client, error) {
-	connection, err := dialEtcd(ctx, address)
+	connection, err := servers.DialEtcd(ctx, address)
 	if err != nil {
 		return nil, err
 	}

@@ -4,10 +4,8 @@ package main
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"io"
-	"os"
 	"runtime"
 	"slices"
 	"strings"
@@ -45,7 +43,7 @@ func compareSites(ctx context.Context, s *settings, progress io.Writer) (*report
 
 		for role := range 2 {
 			err := withCluster(ctx, s, &cluster{system: system, roundTrip: s.roundTrip}, func(ctx context.Context, c *cluster) (err error) {
-				result.Acquire[role], err = acquireAt(ctx, c, c.members[role])
+				result.Acquire[role], err = acquireAt(ctx, c, c.Members[role])
 				return err
 			})
 			if err != nil {
@@ -53,7 +51,7 @@ func compareSites(ctx context.Context, s *settings, progress io.Writer) (*report
 			}
 
 			err = withCluster(ctx, s, &cluster{system: system}, func(ctx context.Context, c *cluster) (err error) {
-				result.Pause[role], err = pauseWithout(ctx, c, c.members[role], s.hang)
+				result.Pause[role], err = pauseWithout(ctx, c, c.Members[role], s.hang)
 				return err
 			})
 			if err != nil {
@@ -67,33 +65,30 @@ func compareSites(ctx context.Context, s *settings, progress io.Writer) (*report
 
 // withCluster starts three new members for one measurement, and lists the leader first.
 func withCluster(ctx context.Context, s *settings, c *cluster, measure func(context.Context, *cluster) error) (err error) {
-	dir, err := os.MkdirTemp(s.dir, "bench-locks-")
-	if err != nil {
+	if c.Cluster, err = servers.Plan(s.dir, c.name, siteCount); err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
-
 	ctx, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
-	defer c.stop()
-	if err := c.start(ctx, dir, siteCount, fail); err != nil {
+	defer c.Stop()
+	if err := c.start(ctx, fail); err != nil {
 		return err
 	}
 
 	limit := s.hang + stallTimeout
 	defer time.AfterFunc(limit, func() { fail(fmt.Errorf("the clients did not finish within %v", limit)) }).Stop()
-	addresses, err := c.addresses(ctx)
+	leader, err := c.Leader(ctx, c.isLeader)
 	if err != nil {
 		return err
 	}
-	c.members = rotated(c.members, slices.IndexFunc(c.members, func(m *servers.Member) bool { return m.Address() == addresses[0] }))
+	c.Members = rotated(c.Members, leader)
 	return measure(ctx, c)
 }
 
 // endpointsAt lists all members as a client at one member's site reaches them.
 func (c *cluster) endpointsAt(site *servers.Member, first int) string {
 	var addresses []string
-	for _, member := range rotated(c.members, first) {
+	for _, member := range rotated(c.Members, first) {
 		if member.IsFar && member != site {
 			addresses = append(addresses, servers.Loopback(member.FarClientPort))
 		} else {

@@ -20,8 +20,7 @@ type system struct {
 	warmup time.Duration
 	// installed returns an error that says how to get a missing server.
 	installed func() error
-	// command writes the configuration of one member, if any, and returns its command line.
-	command func(self *servers.Member, all []*servers.Member) ([]string, error)
+	command   servers.Command
 	// isLeader asks a member for its role. It is nil for a system without replication.
 	isLeader func(ctx context.Context, address string) (bool, error)
 	// connect opens a connection and a session for the named locks. Calls fail once ctx has ended.

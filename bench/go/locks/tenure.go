@@ -22,10 +22,8 @@ func tenureSystem(s *settings) system {
 		installed: func() error {
 			return requireProgram(s.tenured, "run `cargo build --release --bin tenured` and set --tenured")
 		},
-		command: func(self *servers.Member, all []*servers.Member) ([]string, error) {
-			return append(self.EtcdCommand(s.tenured, all), strings.Fields(s.tenuredFlags)...), nil
-		},
-		isLeader: isEtcdLeader,
+		command:  servers.EtcdCommand(append([]string{s.tenured}, strings.Fields(s.tenuredFlags)...)...),
+		isLeader: servers.IsEtcdLeader,
 		connect:  connectTenure,
 	}
 }

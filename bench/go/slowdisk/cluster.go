@@ -4,19 +4,14 @@ package main
 
 import (
 	"context"
-	"errors"
-	"fmt"
 	"net"
 	"os"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.uber.org/zap"
 
 	"example.org/tenure.git/bench/go/internal/servers"
 )
-
-const settleTimeout = 60 * time.Second
 
 type member struct {
 	*servers.Member
@@ -25,84 +20,68 @@ type member struct {
 }
 
 type cluster struct {
+	*servers.Cluster
 	members []*member
 }
 
-// start starts the members and waits until each accepts a write. The caller must call stop, also
-// after an error.
-func (c *cluster) start(ctx context.Context, dir, program string) error {
-	plan, err := servers.Plan(dir, "member", 3)
-	if err != nil {
-		return err
-	}
-
-	for _, planned := range plan {
-		m := &member{Member: planned}
+// start starts the planned members and waits until each accepts a write. It calls fail when one exits.
+func (c *cluster) start(ctx context.Context, program string, fail func(error)) error {
+	err := c.Start(func(self *servers.Member, all []*servers.Member) ([]string, error) {
+		m := &member{Member: self}
 		c.members = append(c.members, m)
-		if err := m.start(planned.EtcdCommand(program, plan)); err != nil {
-			return fmt.Errorf("cannot start %s: %w; its log ends with:\n%s", m.Name(), err, m.LogTail())
+		launcher, err := m.prepare(ctx, fail)
+		if err != nil {
+			return nil, err
 		}
+		return servers.EtcdCommand(append(launcher, program)...)(self, all)
+	}, fail)
+	if err == nil {
+		_, err = c.settle(ctx)
 	}
-	_, err = c.settle(ctx)
 	return err
 }
 
-func (m *member) start(command []string) error {
-	self, err := os.Executable()
-	if err != nil {
-		return err
+// prepare creates the member's client and disk, and returns the words that launch a server on that disk.
+func (m *member) prepare(ctx context.Context, fail func(error)) (_ []string, err error) {
+	if m.client, err = servers.DialEtcd(ctx, m.Address()); err != nil {
+		return nil, err
 	}
+	context.AfterFunc(ctx, func() { m.client.Close() })
+
 	path := m.Dir + ".socket"
 	sockets, err := net.ListenUnix("unix", &net.UnixAddr{Name: path})
 	if err != nil {
-		return err
+		return nil, err
 	}
-	defer sockets.Close()
+	context.AfterFunc(ctx, func() { sockets.Close() })
+	go func() {
+		if err := m.disk.attach(sockets); err != nil {
+			fail(err)
+		}
+	}()
 
-	// Closing the socket ends the wait for a launcher that has failed.
-	if err := m.Start(append([]string{self, launchCommand, path}, command...), func() { sockets.Close() }); err != nil {
-		return err
-	}
-	if err := m.disk.attach(sockets); err != nil {
-		return err
-	}
-
-	m.client, err = clientv3.New(clientv3.Config{Endpoints: []string{m.Address()}, Logger: zap.NewNop()})
-	return err
+	self, err := os.Executable()
+	return []string{self, launchCommand, path}, err
 }
 
+// stop kills the members, because slow disks would delay a graceful exit.
 func (c *cluster) stop() {
-	for _, m := range c.members {
-		if m.client != nil {
-			m.client.Close()
-		}
+	for _, m := range c.Members {
 		m.Kill()
 	}
+	c.Stop()
 }
 
 // settle makes all disks quick, waits until each member accepts a write, and returns the leader.
 func (c *cluster) settle(ctx context.Context) (int, error) {
-	ctx, cancel := context.WithTimeout(ctx, settleTimeout)
-	defer cancel()
-
 	for _, m := range c.members {
 		m.disk.delay.Store(0)
 	}
-	for _, m := range c.members {
-		for m.put(ctx, "settled", "") != nil {
-			if !pause(ctx, 100*time.Millisecond) {
-				return 0, fmt.Errorf("%s accepts no write; its log ends with:\n%s", m.Name(), m.LogTail())
-			}
-		}
+	err := c.Await(ctx, func(ctx context.Context, m *servers.Member) error { return c.members[m.ID-1].put(ctx, "settled", "") })
+	if err != nil {
+		return 0, err
 	}
-
-	for i, m := range c.members {
-		status, err := m.client.Status(ctx, m.Address())
-		if err == nil && status.Leader == status.Header.MemberId {
-			return i, nil
-		}
-	}
-	return 0, errors.New("no member leads")
+	return c.Leader(ctx, servers.IsEtcdLeader)
 }
 
 func (m *member) put(ctx context.Context, key, value string) error {

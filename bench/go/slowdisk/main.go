@@ -14,6 +14,8 @@ import (
 	"strings"
 	"syscall"
 	"time"
+
+	"example.org/tenure.git/bench/go/internal/servers"
 )
 
 type settings struct {
@@ -108,15 +110,16 @@ func run(ctx context.Context, s *settings, out io.Writer) error {
 // measure holds leases under load on a new cluster, and then kills its leader. If one member is slow,
 // that is the leader at first, and a survivor of the kill.
 func measure(ctx context.Context, s *settings, program string, sync time.Duration, allSlow bool) (*holding, time.Duration, error) {
-	dir, err := os.MkdirTemp(s.dir, "slowdisk-")
+	planned, err := servers.Plan(s.dir, filepath.Base(program), 3)
 	if err != nil {
 		return nil, 0, err
 	}
-	defer os.RemoveAll(dir)
+	ctx, abort := context.WithCancelCause(ctx)
+	defer abort(nil)
 
-	c := &cluster{}
+	c := &cluster{Cluster: planned}
 	defer c.stop()
-	if err := c.start(ctx, dir, program); err != nil {
+	if err := c.start(ctx, program, abort); err != nil {
 		return nil, 0, err
 	}
 	slowDown := func(one int) {

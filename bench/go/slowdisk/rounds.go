@@ -192,7 +192,7 @@ func failOver(ctx context.Context, c *cluster, limit time.Duration, slowDown fun
 			}
 		})
 	}
-	return min(time.Since(killed), limit), ctx.Err()
+	return min(time.Since(killed), limit), context.Cause(ctx)
 }
 
 func key(number int) string { return fmt.Sprintf("config/%05d", number) }

@@ -4,7 +4,6 @@ package servers
 
 import (
 	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 )
@@ -17,11 +16,14 @@ func TestStartWarnsOnceOfAnUnoptimisedServer(t *testing.T) {
 
 	const unoptimised = "../../../tests/unoptimised.sh"
 	for _, program := range []string{"true", unoptimised, unoptimised} {
-		member := &Member{Dir: filepath.Join(t.TempDir(), "member")}
-		if err := member.Start([]string{program}, func() {}); err != nil {
+		cluster, err := Plan(t.TempDir(), "test", 1)
+		if err == nil {
+			err = cluster.Start(EtcdCommand(program), func(error) {})
+		}
+		if err != nil {
 			t.Fatal(err)
 		}
-		member.Kill()
+		cluster.Stop()
 	}
 
 	text := output.String()
