@@ -119,9 +119,8 @@ def start_load(processes, binaries, client):
     bench("lock", "lock", "--names", 2, "--clients", 8, "--rate", 40)
     bench("lease", "lease", "--clients", 2, "--rate", 20)
     bench("registry", "registry", "--instances", 200, "--ttl", 6)
-    shortly = ("--endpoints", endpoints, "--clients", 2, "--quiet")
-    processes.again_and_again("expiry", binaries / "tenure-bench", "expiry", *shortly, "--leases", 20, "--ttl", 2)
     tenure = binaries / "tenure"
+    processes.again_and_again("expiry", tenure, "lease", "grant", "2s", "--endpoints", endpoints)
     for at in range(3):
         one = ("--endpoints", f"127.0.0.1:{client[at]}")
         held = ("sleep", 8 + 3 * at)

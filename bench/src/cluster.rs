@@ -123,21 +123,6 @@ impl Cluster {
         self.members.iter().map(|member| member.process.id()).collect()
     }
 
-    /// Stops all members with `signal` and starts them again on the same data and ports. Returns
-    /// the time of the start.
-    pub(crate) async fn restart(&mut self, signal: Signal) -> Result<Instant, Failure> {
-        for member in &mut self.members {
-            member.process.stop(signal).await;
-            member.endpoint.access.forget_token().await;
-        }
-
-        let started = Instant::now();
-        for number in 0..self.members.len() {
-            self.restart_member(number)?;
-        }
-        Ok(started)
-    }
-
     /// Stops one member with `signal`.
     pub(crate) async fn stop_member(&mut self, number: usize, signal: Signal) {
         self.members[number].process.stop(signal).await;

@@ -35,8 +35,8 @@ pub(crate) struct DataFlags {
 }
 
 impl DataFlags {
-    pub(crate) fn key_space(&self, count: u64) -> Result<Keys, String> {
-        Keys::new(&self.key_prefix, self.key_size as usize, count)
+    pub(crate) fn key_space(&self) -> Result<Keys, String> {
+        Keys::new(&self.key_prefix, self.key_size as usize, self.keys)
     }
 }
 
@@ -60,17 +60,6 @@ impl Keys {
                 prefix.len() + min_digits
             )),
         }
-    }
-
-    /// Returns a key space with the same prefix and key size, but with `count` keys.
-    pub(crate) fn resized(&self, count: u64) -> Result<Self, String> {
-        Self::new(&self.prefix, self.prefix.len() + self.digits, count)
-    }
-
-    /// Returns the number of a key, or `None` if it is not one of these keys.
-    pub(crate) fn number_of(&self, key: &[u8]) -> Option<u64> {
-        let digits = key.strip_prefix(self.prefix.as_bytes()).filter(|digits| digits.len() == self.digits)?;
-        std::str::from_utf8(digits).ok()?.parse().ok().filter(|number| *number < self.count)
     }
 
     /// Returns key number `number`. Numbers beyond the last key wrap around.
@@ -151,18 +140,12 @@ mod tests {
     use rand::SeedableRng;
 
     #[test]
-    fn keys_have_fixed_length_and_round_trip() {
+    fn keys_have_fixed_length() {
         let keys = Keys::new("bench/", 16, 1000).unwrap();
         assert_eq!(keys.key(7), "bench/0000000007");
         assert_eq!(keys.key(1007), "bench/0000000007");
         assert_eq!(keys.all(), ("bench/0000000000".into(), "bench0".into()));
 
-        assert_eq!(keys.number_of(b"bench/0000000007"), Some(7));
-        for other in ["bench/0000001000", "bench/7", "other/0000000007", "bench/000000000x"] {
-            assert_eq!(keys.number_of(other.as_bytes()), None, "{other}");
-        }
-
-        assert_eq!(keys.resized(10_000).map(|keys| keys.key(9999)), Ok("bench/0000009999".into()));
         assert!(Keys::new("bench/", 9, 1000).is_ok());
         assert!(Keys::new("bench/", 8, 1000).is_err());
         assert!(Keys::new("bench/", 3, 1).is_err());

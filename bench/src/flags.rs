@@ -29,13 +29,9 @@ Examples:
   tenure-bench range --keys 10000 --span 100 --serializable --json
   tenure-bench txn --shared 8 --total 100000
   tenure-bench watch --watchers 1000 --streams 10 --clients 4 --rate 500
-  tenure-bench expiry --leases 10000 --ttl 10
-  tenure-bench mass-expiry --leases 100000 --ttl 60 --rate 2000 --clients 64
   tenure-bench registry --instances 100000 --ttl 15 --server-pid $(pidof tenured)
   tenure-bench lock --names 1 --clients 16
   tenure-bench lock --names 1 --readers --clients 2000
-  tenure-bench login --user root:PASSWORD --clients 2000 --total 2000
-  tenure-bench idle --what watchers --count 100000 --server-pid $(pidof etcd)
   tenure-bench bystander --a etcd --b tenured --jobs list,delete-prefix
   tenure-bench age --server tenured --dir /var/tmp
   tenure-bench compare --help";
@@ -149,7 +145,7 @@ impl CommonFlags {
                 },
                 seed: self.data.seed,
             },
-            keys: self.data.key_space(self.data.keys)?,
+            keys: self.data.key_space()?,
             value_size: self.data.value_size as usize,
             server_pids: self.server_pid.clone(),
             progress: if self.quiet { Progress::Hidden } else { Progress::Shown },
@@ -191,21 +187,7 @@ mod tests {
 
     #[test]
     fn every_workload_parses_with_its_defaults() {
-        for name in [
-            "put",
-            "range",
-            "txn",
-            "lease",
-            "keepalive",
-            "watch",
-            "expiry",
-            "mass-expiry",
-            "registry",
-            "lock",
-            "idle",
-            "load",
-            "login",
-        ] {
+        for name in ["put", "range", "txn", "lease", "keepalive", "watch", "registry", "lock"] {
             let matches = definition().try_get_matches_from(["tenure-bench", name]).unwrap();
             assert!(matches!(Command::from_arg_matches(&matches), Ok(Command::Workload(_))));
             let common = CommonFlags::from_arg_matches(matches.subcommand().unwrap().1).unwrap();

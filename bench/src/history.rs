@@ -116,7 +116,7 @@ impl History {
 }
 
 /// Returns a put for a transaction.
-pub(crate) fn put(key: String, value: Bytes) -> RequestOp {
+pub(crate) fn put(key: impl Into<Bytes>, value: Bytes) -> RequestOp {
     let request = PutRequest { key: key.into(), value, ..Default::default() };
     RequestOp { request: Some(Request::RequestPut(request)) }
 }

@@ -6,7 +6,7 @@
 //! flags         command line                         compare      alternates between two servers, workload by workload
 //! workload/     one file for each workload           comparison   medians, ratios and their table
 //! session       settings and data of a workload      plan         workloads and sizes of a comparison
-//! run           tickets, warm-up, deadline           restart      loads data, kills the servers, starts them again
+//! run           tickets, warm-up, deadline
 //! usage         elapsed time and CPU time            failover     kills the leader, measures the time without a response
 //! tally         latency and error counts             probe        observes members with calls at a fixed rate
 //! outcome       results of one workload              catch_up     a follower misses many writes and returns
@@ -44,7 +44,6 @@ mod probe;
 mod process;
 mod progress;
 mod report;
-mod restart;
 mod run;
 mod runtime;
 mod session;

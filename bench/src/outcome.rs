@@ -82,15 +82,6 @@ pub(crate) fn metric_label(name: &str) -> &str {
         "writes before" => "writes with all members",
         "writes without it" => "writes without the follower",
         "peak RSS of the others" => "peak RSS of the other members",
-        "last late" => "max expiry delay",
-        "early" => "expired early",
-        "never" => "never expired",
-        "first due to last gone" => "time to expire all leases",
-        "log entries to count them" => "extra log entries before expiry",
-        "log entries to remove them" => "extra log entries during expiry",
-        "RSS held" => "RSS while idle",
-        "RSS for each" => "RSS per object",
-        "CPU held" => "CPU while idle",
         _ => name,
     }
 }

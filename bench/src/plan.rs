@@ -16,17 +16,15 @@ use crate::failover::Failover;
 use crate::failure::Failure;
 use crate::outcome::Outcome;
 use crate::progress::Progress;
-use crate::restart::{self, StopSignal};
 use crate::run::Limit;
 use crate::session::{Load, Session, connections_for};
 use crate::stop::Stop;
-use crate::workload::{Workload, load};
+use crate::workload::Workload;
 
 /// Number of callers for workloads that do not depend on `--clients`.
 const FIXED_CLIENTS: usize = 64;
 /// Number of callers that write during the `watch` workload.
 const PUTTERS: usize = 4;
-const RESTART_LOAD_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// The workloads of a comparison, their duration and the number of members.
 #[derive(Args)]
@@ -74,26 +72,6 @@ pub(crate) struct Plan {
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     watch_connections: Option<u32>,
 
-    /// Number of keys to load for `restart`
-    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
-    restart_keys: u64,
-
-    /// Keys per request when loading for `restart`
-    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=128))]
-    restart_batch: u64,
-
-    /// Signal that stops the servers for `restart`
-    #[arg(long, value_enum, default_value_t = StopSignal::Kill)]
-    restart_by: StopSignal,
-
-    /// Number of leases for `expiry`
-    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
-    expiry_leases: u64,
-
-    /// Number of leases for `idle-leases`, or of watchers for `idle-watchers`
-    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
-    idle_count: u32,
-
     /// Number of leaders to kill for `failover`
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     failover_rounds: u32,
@@ -113,18 +91,6 @@ pub(crate) struct Plan {
     /// Method of stopping the follower for `catch-up`
     #[arg(long, value_enum, default_value_t = OutageMode::Kill)]
     catch_up_by: OutageMode,
-
-    /// Number of leases for `mass-expiry`
-    #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
-    mass_expiry_leases: u64,
-
-    /// TTL in seconds for `mass-expiry`; must exceed the time to grant all leases
-    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(i64).range(5..=3600))]
-    mass_expiry_ttl: i64,
-
-    /// Background puts and gets per second during `mass-expiry`
-    #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
-    mass_expiry_rate: u32,
 
     /// Do not print progress on standard error
     #[arg(long)]
@@ -153,13 +119,6 @@ enum Kind {
     Lock,
     /// All clients contend for one lock
     LockShared,
-    Expiry,
-    /// Many leases expire at once, under background load
-    MassExpiry,
-    IdleLeases,
-    IdleWatchers,
-    /// Load data, then kill and restart the servers
-    Restart,
     /// Kill the leader, several times
     Failover,
     /// A follower misses many writes
@@ -219,10 +178,6 @@ impl Plan {
         let session = self.session(case, cluster, stop).map_err(Failure::setup)?;
 
         match case.kind {
-            Kind::Restart => {
-                let load = load::Load { batch: self.restart_batch };
-                restart::measure(cluster, &session, &load, self.restart_by).await
-            }
             Kind::Failover => {
                 let rounds = self.failover_rounds;
                 let rate = self.failover_rate;
@@ -242,12 +197,6 @@ impl Plan {
         // For `watch`, the client count is the number of watchers; the number of writers is fixed.
         let clients = if case.kind == Kind::Watch { PUTTERS } else { case.clients };
 
-        // `restart` writes each of its keys once, instead of running for a given time.
-        let is_restart = case.kind == Kind::Restart;
-        let warmup = if is_restart { Duration::ZERO } else { self.warmup };
-        let duration = if is_restart { RESTART_LOAD_TIMEOUT } else { self.duration };
-        let keys = if is_restart { self.restart_keys } else { self.data.keys };
-
         let rate = self.rate(case.kind).map(f64::from);
         let endpoints = cluster.endpoints();
         let connections = match self.watch_connections {
@@ -259,11 +208,11 @@ impl Plan {
             load: Load {
                 clients,
                 connections,
-                limit: Limit { total: None, duration, warmup, rate },
+                limit: Limit { total: None, duration: self.duration, warmup: self.warmup, rate },
                 seed: self.data.seed,
             },
             endpoints,
-            keys: self.data.key_space(keys)?,
+            keys: self.data.key_space()?,
             value_size: self.data.value_size as usize,
             server_pids: cluster.process_ids(),
             progress: if self.quiet { Progress::Hidden } else { Progress::Shown },
@@ -276,14 +225,12 @@ impl Plan {
         match kind {
             Kind::Watch => self.watch_rate,
             Kind::CatchUp => self.catch_up_rate,
-            Kind::MassExpiry => Some(self.mass_expiry_rate),
             _ => None,
         }
     }
 
     /// Returns the workload of a case that only sends requests, by parsing its subcommand.
     fn workload(&self, case: Case, connections: usize) -> Result<Workload, Failure> {
-        let idle = format!("idle --count {} --hold {}ms", self.idle_count, self.duration.as_millis());
         let command = match case.kind {
             Kind::PutSequential => "put --sequential".to_owned(),
             Kind::RangeSerializable => "range --serializable".to_owned(),
@@ -294,12 +241,6 @@ impl Plan {
             Kind::Keepalive => format!("keepalive --window {}", case.clients.div_ceil(connections)),
             Kind::Watch => format!("watch --watchers {}", case.clients),
             Kind::LockShared => "lock --names 1".to_owned(),
-            Kind::Expiry => format!("expiry --leases {}", self.expiry_leases),
-            Kind::MassExpiry => {
-                format!("mass-expiry --leases {} --ttl {}", self.mass_expiry_leases, self.mass_expiry_ttl)
-            }
-            Kind::IdleLeases => idle,
-            Kind::IdleWatchers => idle + " --what watchers",
             kind => kind.name(),
         };
         let words = std::iter::once("tenure-bench").chain(command.split(' '));
@@ -314,15 +255,7 @@ impl Kind {
 
     /// Returns whether the workload runs once for each value of `--clients`.
     fn scales_with_clients(self) -> bool {
-        !matches!(
-            self,
-            Self::Expiry
-                | Self::MassExpiry
-                | Self::IdleLeases
-                | Self::IdleWatchers
-                | Self::Restart
-                | Self::Failover
-        )
+        self != Self::Failover
     }
 }
 
@@ -353,17 +286,17 @@ mod tests {
 
     #[test]
     fn only_scalable_workloads_repeat_per_client_count() {
-        let flags = ["plan", "--workloads", "put,range-100,restart,failover", "--clients", "8,16"];
+        let flags = ["plan", "--workloads", "put,range-100,failover", "--clients", "8,16"];
         let plan = Flags::try_parse_from(flags).unwrap().plan;
         let labels: Vec<_> = plan.cases().into_iter().map(Case::label).collect();
-        assert_eq!(labels, ["put 8", "put 16", "range-100 8", "range-100 16", "restart 64", "failover 64"]);
+        assert_eq!(labels, ["put 8", "put 16", "range-100 8", "range-100 16", "failover 64"]);
     }
 
     #[test]
     fn every_case_has_a_valid_subcommand_at_the_largest_size() {
         let plan = Flags::try_parse_from(["plan"]).unwrap().plan;
         for &kind in Kind::value_variants() {
-            let stops_servers = matches!(kind, Kind::Restart | Kind::Failover | Kind::CatchUp);
+            let stops_servers = matches!(kind, Kind::Failover | Kind::CatchUp);
             let workload = plan.workload(Case { kind, clients: 100_000 }, connections_for(100_000, 1));
             assert_eq!(workload.is_ok(), !stops_servers, "{kind:?}: {workload:?}");
         }

@@ -8,24 +8,14 @@
 //! | lease | a grant or a revoke | |
 //! | keepalive | a renewal on a stream | no lease is gone |
 //! | watch | an event delivered to a watcher | no event is lost, duplicated or out of order |
-//! | expiry | a key deleted with its lease | no lease expires early; delay of the last one |
-//! | mass-expiry | a put or get of other clients while very many leases expire | as expiry; number of log entries |
 //! | registry | a heartbeat of an instance | all instances are known; number of log entries |
 //! | lock | a lock acquired and released | no two clients hold it at once |
-//! | idle | a lease or watcher held open | memory of each |
-//! | load | a key written | |
-//! | login | a login with a name and a password | |
 //!
 //! Workloads access the server only through gRPC, and do not format results.
 
-pub(crate) mod expiry;
-pub(crate) mod idle;
 pub(crate) mod keepalive;
 pub(crate) mod lease;
-pub(crate) mod load;
 pub(crate) mod lock;
-pub(crate) mod login;
-pub(crate) mod mass_expiry;
 pub(crate) mod put;
 pub(crate) mod range;
 pub(crate) mod registry;
@@ -53,20 +43,10 @@ pub(crate) enum Workload {
     Keepalive(keepalive::Keepalive),
     /// Deliver each put to many watchers and verify that no event is lost
     Watch(watch::Watch),
-    /// Let leases expire, verify that none expires early, and measure the delay
-    Expiry(expiry::Expiry),
-    /// Expire many leases at once and measure the effect on other clients
-    MassExpiry(mass_expiry::MassExpiry),
     /// Register instances, and send their heartbeats
     Registry(registry::Registry),
     /// Acquire and release per-client or shared locks
     Lock(lock::Lock),
-    /// Hold idle leases or watchers and measure the memory per object
-    Idle(idle::Idle),
-    /// Write each key of the key space once
-    Load(load::Load),
-    /// Authenticate as many different users, to measure password verification
-    Login(login::Login),
 }
 
 impl Workload {
@@ -80,13 +60,8 @@ impl Workload {
             Self::Lease(lease) => lease.run(session).await,
             Self::Keepalive(keepalive) => keepalive.run(session).await,
             Self::Watch(watch) => watch.run(session).await,
-            Self::Expiry(expiry) => expiry.run(session).await,
-            Self::MassExpiry(mass) => mass.run(session).await,
             Self::Registry(registry) => registry.run(session).await,
             Self::Lock(lock) => lock.run(session).await,
-            Self::Idle(idle) => idle.run(session).await,
-            Self::Load(load) => load.run(session).await,
-            Self::Login(login) => login.run(session).await,
         }
     }
 }

@@ -5,17 +5,22 @@ use clap::Args;
 use prost::Message;
 use rand::RngExt;
 use rand::rngs::SmallRng;
-use tenure_proto::etcdserverpb::RangeRequest;
+use tenure_proto::etcdserverpb::{RangeRequest, TxnRequest};
 
 use crate::data::Keys;
 use crate::failure::Failure;
-use crate::grpc::{Method, decode};
+use crate::grpc::{Connection, Method, decode};
+use crate::history::put;
 use crate::outcome::Outcome;
-use crate::paths::RANGE;
+use crate::paths::{RANGE, TXN};
 use crate::run::{Caller, Ticket};
 use crate::session::Session;
-use crate::workload::load;
 use crate::workload::put::{KeyOrder, Putter};
+
+/// Maximum number of puts per transaction while the keys are written.
+const BATCH_KEYS_MAX: u64 = 100;
+/// Maximum size of keys and values per request. It is below etcd's default limit of 1.5 MiB.
+const BATCH_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Range {
@@ -41,7 +46,7 @@ impl Range {
     pub(crate) async fn run(&self, session: &Session) -> Result<Outcome, Failure> {
         let connections = session.connect().await?;
         if !self.no_fill {
-            load::fill(session, &connections).await?;
+            fill(session, &connections).await?;
         }
 
         let values = session.values();
@@ -67,6 +72,22 @@ impl Range {
             (puts, _) => format!("{}% {consistency}", 100 - puts),
         }
     }
+}
+
+/// Writes each key of the session once.
+async fn fill(session: &Session, connections: &[Connection]) -> Result<(), Failure> {
+    let keys = &session.keys;
+    let pair_bytes = (keys.key(0).len() + session.value_size) as u64;
+    let batch_keys = (BATCH_BYTES_MAX / pair_bytes).clamp(1, BATCH_KEYS_MAX);
+    let values = session.values();
+
+    let write = async |connection: &Connection, batch: u64| {
+        let mut rng = session.rng(batch as usize);
+        let numbers = batch * batch_keys..keys.count.min((batch + 1) * batch_keys);
+        let success = numbers.map(|number| put(keys.key(number), values.random(&mut rng))).collect();
+        connection.method(TXN).call(&TxnRequest { success, ..Default::default() }).await.map(drop)
+    };
+    session.prepare("filling", keys.count.div_ceil(batch_keys), connections, write).await.map(drop)
 }
 
 struct Reader {

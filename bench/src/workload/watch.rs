@@ -147,24 +147,24 @@ const PUT_KIND: &str = "put";
 
 /// The events that one watcher received.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct WatcherStats {
-    pub(crate) events: u64,
-    pub(crate) out_of_order: u64,
+struct WatcherStats {
+    events: u64,
+    out_of_order: u64,
     last_revision: i64,
 }
 
 /// A stream with its watchers. A watch ID is the watcher's index in `stats` plus 1.
-pub(crate) struct Stream {
+struct Stream {
     // Kept because dropping it would reset the stream.
     _outgoing: Outgoing,
     incoming: Incoming,
-    pub(crate) stats: Vec<WatcherStats>,
+    stats: Vec<WatcherStats>,
 }
 
 impl Stream {
     /// Creates a watcher for each pair of key and range end, and waits until the server has
     /// confirmed all of them.
-    pub(crate) async fn open(
+    async fn open(
         connection: &Connection,
         requests: impl Iterator<Item = (Bytes, Bytes)>,
     ) -> Result<Self, Failure> {
@@ -195,7 +195,7 @@ impl Stream {
     }
 
     /// Returns the next response. A cancellation is returned as an error.
-    pub(crate) async fn next(&mut self) -> Result<WatchResponse, Failure> {
+    async fn next(&mut self) -> Result<WatchResponse, Failure> {
         let ended = || Failure::disconnected("the server ended the watch stream");
         let response: WatchResponse = decode(self.incoming.next().await?.ok_or_else(ended)?)?;
         if response.canceled {

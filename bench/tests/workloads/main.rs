@@ -76,9 +76,10 @@ async fn refused_requests_are_counted_by_code_and_fail_the_run() {
 
 #[tokio::test]
 async fn range_fails_if_keys_are_missing() {
-    let (_, code, report, stderr) = run("range --total 100 --keys 300 --span 10", Faults::default()).await;
+    let (server, code, report, stderr) =
+        run("range --total 100 --keys 250 --span 10", Faults::default()).await;
     assert_eq!((code, &report["operations"]), (0, &100.into()), "{stderr}");
-    assert_eq!(report["workload"], "range-10");
+    assert_eq!((&report["workload"], server.state().key_count()), (&"range-10".into(), 250));
 
     let (_, code, report, _) = run("range --total 100 --keys 300 --no-fill", Faults::default()).await;
     assert_eq!((code, &report["errors"]["WrongAnswer"]), (1, &100.into()));
@@ -135,20 +136,6 @@ async fn every_event_reaches_every_watcher_or_the_run_fails() {
     let (_, code, report, stderr) =
         run("watch --total 50 --clients 2 --watchers 12 --silence 200ms", lossy).await;
     assert_eq!((code, &report["violations"][0]), (1, &"6 events of 50 puts were lost".into()), "{stderr}");
-}
-
-#[tokio::test]
-async fn loading_writes_each_key_once() {
-    for batch in [1, 7, 100] {
-        let (server, code, report, stderr) =
-            run(&format!("load --keys 250 --batch {batch}"), Faults::default()).await;
-        assert_eq!(
-            (code, &report["operations"], server.state().key_count()),
-            (0, &250.into(), 250),
-            "{stderr}"
-        );
-        assert_eq!(report["latency_us"]["count"], 250_u64.div_ceil(batch));
-    }
 }
 
 #[tokio::test]
@@ -222,17 +209,6 @@ async fn compare_measures_both_sides_in_every_round() {
     }
 }
 
-#[tokio::test]
-async fn restart_detects_lost_keys() {
-    let mut compare = bench("compare --workloads restart --restart-keys 500 --rounds 1 --quiet", "");
-    let command = server_command();
-    compare.args(["--a", &command, "--b", &command]);
-    let (code, _, stderr) = parse_output(compare.output().await.unwrap());
-
-    assert_eq!(code, 1);
-    assert!(stderr.contains("500 of 500 keys were lost in the restart"), "{stderr}");
-}
-
 /// Returns side A's values of one metric.
 fn values(report: &Value, metric: &str) -> Vec<f64> {
     let rows = report["rows"].as_array().unwrap();
@@ -286,23 +262,6 @@ async fn failover_rejects_a_two_member_cluster() {
     compare.args(["--a", &server_command()]);
     let (_, _, stderr) = parse_output(compare.output().await.unwrap());
     assert!(stderr.contains("use --members 3"), "{stderr}");
-}
-
-#[tokio::test]
-#[ignore = "takes too long for the default run"]
-async fn mass_expiry_counts_log_entries_and_detects_early_expiry() {
-    let arguments = "mass-expiry --leases 50 --ttl 5 --rate 200 --clients 4";
-    let (_, code, report, stderr) = run(arguments, Faults::default()).await;
-    assert_eq!((code, &report["facts"]["leases"]), (0, &50.0.into()), "{stderr}");
-    assert_eq!(report["facts"]["log entries to remove them"], 50.0);
-    assert_eq!(report["facts"]["log entries to count them"], 0.0);
-    for kind in ["put before", "get before", "put", "get"] {
-        assert!(report["kinds"][kind]["count"].as_u64() > Some(0), "{kind}");
-    }
-
-    let (_, code, _, stderr) = run(arguments, Faults { expire_early: true, ..Default::default() }).await;
-    assert_eq!(code, 1);
-    assert!(stderr.contains("50 leases expired before their time"), "{stderr}");
 }
 
 #[tokio::test]

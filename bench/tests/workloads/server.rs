@@ -7,7 +7,6 @@ use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use bytes::Bytes;
 use tenure_grpc::etcdserverpb::kv_server::{Kv, KvServer};
@@ -17,11 +16,9 @@ use tenure_grpc::etcdserverpb::watch_server::{Watch, WatchServer};
 use tenure_proto::etcdserverpb::compare::TargetUnion;
 use tenure_proto::etcdserverpb::watch_request::RequestUnion;
 use tenure_proto::etcdserverpb::*;
-use tenure_proto::mvccpb::event::EventType;
 use tenure_proto::mvccpb::{Event, KeyValue};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
-use tokio::time::{Instant, sleep_until};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::body::Body;
@@ -40,8 +37,6 @@ pub struct Faults {
     pub lose_event_every: Option<u64>,
     /// Answers renewals as if the lease did not exist.
     pub forget_leases: bool,
-    /// Ends renewed leases after half their TTL.
-    pub expire_early: bool,
     /// Reports a new Raft term after every change.
     pub raise_term: bool,
 }
@@ -63,8 +58,6 @@ pub struct State {
     grants: i64,
     revokes: i64,
     pub renewals: u64,
-    /// TTL and end of each lease.
-    deadlines: BTreeMap<i64, (Duration, Instant)>,
     /// Number of changes, reported as the Raft index.
     entries: u64,
     /// This server's number in a simulated cluster. The servers are independent of each other, and
@@ -96,18 +89,6 @@ impl Server {
             .serve_with_incoming(self, TcpIncoming::from(listener))
             .await
             .unwrap();
-    }
-
-    async fn expire_when_due(self, id: i64, mut deadline: Instant) {
-        loop {
-            sleep_until(deadline).await;
-            let mut state = self.state();
-            match state.deadlines.get(&id).map(|(_, deadline)| *deadline) {
-                Some(later) if later > Instant::now() => deadline = later,
-                Some(_) => return state.expire_lease(id),
-                None => return,
-            }
-        }
     }
 
     pub fn state(&self) -> MutexGuard<'_, State> {
@@ -157,19 +138,6 @@ impl State {
         self.notify_watchers(Event { kv: Some(kv), ..Default::default() });
     }
 
-    /// Ends a lease and deletes its keys.
-    fn expire_lease(&mut self, id: i64) {
-        self.entries += 1;
-        self.deadlines.remove(&id);
-
-        let attached: Vec<_> = self.keys.values().filter(|kv| kv.lease == id).cloned().collect();
-        for kv in attached {
-            self.keys.remove(&kv.key);
-            let kv = Some(KeyValue { key: kv.key, ..Default::default() });
-            self.notify_watchers(Event { r#type: EventType::Delete.into(), kv, ..Default::default() });
-        }
-    }
-
     fn notify_watchers(&mut self, event: Event) {
         let Some(kv) = &event.kv else { return };
         for index in 0..self.watchers.len() {
@@ -202,12 +170,6 @@ impl State {
             count,
             ..Default::default()
         }
-    }
-
-    fn renew(&mut self, id: i64) -> i64 {
-        let Some((duration, deadline)) = self.deadlines.get_mut(&id) else { return 0 };
-        *deadline = Instant::now() + if self.faults.expire_early { *duration / 2 } else { *duration };
-        duration.as_secs() as i64
     }
 
     pub fn key_count(&self) -> usize {
@@ -319,21 +281,16 @@ impl Lease for Server {
 
         let id = state.grants;
         let ttl = request.get_ref().ttl;
-        let duration = Duration::from_secs(ttl.unsigned_abs());
-        let deadline = Instant::now() + duration;
-        state.deadlines.insert(id, (duration, deadline));
-        tokio::spawn(self.clone().expire_when_due(id, deadline));
         Ok(Response::new(LeaseGrantResponse { id, ttl, ..Default::default() }))
     }
 
     async fn lease_revoke(
         &self,
-        request: Request<LeaseRevokeRequest>,
+        _: Request<LeaseRevokeRequest>,
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
         let mut state = self.state();
         state.revokes += 1;
         state.entries += 1;
-        state.deadlines.remove(&request.get_ref().id);
         Ok(Response::new(LeaseRevokeResponse::default()))
     }
 
@@ -346,7 +303,7 @@ impl Lease for Server {
             let mut state = server.state();
             state.renewals += 1;
             let id = renewal?.id;
-            let ttl = if state.faults.forget_leases { 0 } else { state.renew(id) };
+            let ttl = if state.faults.forget_leases { 0 } else { 60 };
             Ok(LeaseKeepAliveResponse { id, ttl, ..Default::default() })
         });
         Ok(Response::new(Box::pin(responses)))
