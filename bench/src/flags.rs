@@ -32,7 +32,7 @@ Examples:
   tenure-bench registry --instances 100000 --ttl 15 --server-pid $(pidof tenured)
   tenure-bench lock --names 1 --clients 16
   tenure-bench lock --names 1 --readers --clients 2000
-  tenure-bench bystander --a etcd --b tenured --jobs list,delete-prefix
+  tenure-bench bystander --a etcd --b tenured --jobs pages,delete-prefix
   tenure-bench age --server tenured --dir /var/tmp
   tenure-bench compare --help";
 

@@ -252,13 +252,10 @@ impl Incoming {
         }
     }
 
-    /// Reads the stream to its end without keeping it. Returns the number of bytes read.
-    pub(crate) async fn discard(mut self) -> Result<u64, Failure> {
-        let mut bytes = 0;
-        while let Some(chunk) = self.next_chunk().await? {
-            bytes += chunk.len() as u64;
-        }
-        Ok(bytes)
+    /// Reads the stream to its end without keeping it.
+    pub(crate) async fn discard(mut self) -> Result<(), Failure> {
+        while self.next_chunk().await?.is_some() {}
+        Ok(())
     }
 
     /// Returns the next chunk of the body, or `None` if the stream has ended without an error.

@@ -1,74 +1,45 @@
-//! The list of jobs, with the data that each one needs and the requests that it sends.
+//! The heavy jobs: the data that each one needs, and the requests that it sends.
+
+use std::time::Duration;
 
 use clap::ValueEnum;
-use tenure_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use futures::future::try_join_all;
+use futures::{StreamExt, TryStreamExt, stream};
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
 use tenure_proto::etcdserverpb::{
-    DefragmentRequest, DeleteRangeRequest, HashKvRequest, RangeRequest, SnapshotRequest,
+    DeleteRangeRequest, DeleteRangeResponse, PutRequest, RangeRequest, RangeResponse, TxnRequest,
 };
+use tokio::time::sleep;
 
-use super::driver::{Driver, KEY_BYTES, LARGE_VALUE_BYTES, VALUE_BYTES, check_count};
-use super::{reads, writes};
+use crate::data::{Keys, Values};
 use crate::failure::Failure;
-use crate::paths::{DELETE_RANGE, RANGE};
+use crate::grpc::{Connection, Endpoint, decode};
+use crate::history::put;
+use crate::paths::{DELETE_RANGE, PUT, RANGE, TXN};
 
-const DEFRAGMENT: &str = "/etcdserverpb.Maintenance/Defragment";
-const HASH_KV: &str = "/etcdserverpb.Maintenance/HashKV";
-const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
+const VALUE_BYTES: usize = 1 << 10;
+const BATCH_KEYS: u64 = 100;
+const LOADING_CLIENTS: usize = 4;
+/// A prime above any number of keys. Its multiples visit each key once, in scattered order.
+const STRIDE: u64 = 2_654_435_761;
 
-/// Number of `--keys` for which [`Job::LargeValues`] writes one value.
+/// Page size of Kubernetes' clients.
+const PAGE_KEYS: i64 = 500;
+
+const LARGE_VALUE_BYTES: usize = 1 << 20;
+const LARGE_VALUE_CLIENTS: usize = 32;
 const KEYS_PER_LARGE_VALUE: u64 = 300;
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// A heavy job. The read-only ones come first, up to `StalledReaders`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Job {
-    /// Do nothing, as a baseline
-    Idle,
-    /// Count all keys
-    Count,
-    /// Compare the version of all keys in a transaction
-    RangeCompare,
-    /// Hash the history
-    Hash,
     /// Read all keys in pages of 500, at one revision
     Pages,
-    /// Download a snapshot
-    Snapshot,
-    /// Read all keys without their values
-    KeysOnly,
-    /// Watch all keys from the first revision
-    WatchHistory,
-    /// Read all keys in one request
-    List,
-    /// Read all keys, the most recently modified first
-    ListSorted,
-    /// Read all keys through the HTTP gateway
-    ListJson,
-    /// Read a tenth of the keys with each of 60 clients
-    ListStorm,
-    /// Stall 20 clients that each request a tenth of the keys, then read with another client
-    StalledReaders,
-    /// Write one key and read all keys in one transaction
-    TxnList,
-    /// Delete all keys in one request
-    DeletePrefix,
-    /// Delete all keys and return their values
-    DeletePrevKv,
-    /// Delete all keys while a client watches them
-    DeleteWatched,
-    /// Revoke a lease to which all keys are attached
-    Revoke,
-    /// Expire many leases (--leases) with one key each within one second
-    MassExpiry,
-    /// List many leases (--leases) in one request
-    LeaseList,
-    /// Compact one old version of each key
-    Compact,
-    /// Defragment the leader after compacting one old version of each key
-    Defragment,
     /// Write one value of 1 MiB per 300 keys
     LargeValues,
-    /// Write each key with a small value, 4096 at a time
-    PutFlood,
+    /// Delete all keys in one request
+    DeletePrefix,
 }
 
 impl Job {
@@ -76,103 +47,104 @@ impl Job {
         self.to_possible_value().expect("no variant is skipped").get_name().to_owned()
     }
 
-    /// Returns whether the job only reads the default data set. Such jobs are declared first.
-    pub(super) fn is_read_only(self) -> bool {
-        self <= Self::StalledReaders
-    }
-
     /// Returns the number of concurrent requests.
     pub(super) fn clients(self) -> usize {
-        match self {
-            Self::StalledReaders => 20,
-            Self::LargeValues => 32,
-            Self::ListStorm => 60,
-            Self::PutFlood => 4096,
-            _ => 1,
-        }
+        if self == Self::LargeValues { LARGE_VALUE_CLIENTS } else { 1 }
     }
 
-    /// Loads the job's data into an empty cluster.
-    pub(super) async fn prepare(self, driver: &Driver<'_>) -> Result<(), Failure> {
-        match self {
-            Self::LargeValues | Self::PutFlood => Ok(()),
-            Self::Revoke => writes::load_with_lease(driver).await,
-            Self::MassExpiry => writes::load_expiring_leases(driver).await,
-            Self::LeaseList => writes::load_leases(driver).await,
-            Self::Compact => writes::load_twice(driver).await,
-            Self::Defragment => {
-                writes::load_twice(driver).await?;
-                writes::compact(driver).await
-            }
-            _ => writes::load(driver, writes::NO_LEASE).await,
-        }
+    /// Loads the job's data into an empty server.
+    pub(super) async fn prepare(self, server: &Endpoint, keys: &Keys) -> Result<(), Failure> {
+        if self == Self::LargeValues { Ok(()) } else { load(server, keys).await }
     }
 
-    /// Sends the job's requests, and checks the counts or sizes in the responses.
-    pub(super) async fn run(self, driver: &Driver<'_>) -> Result<(), Failure> {
-        let keys = driver.settings.keys;
-        let all = driver.range();
-
+    /// Sends the job's requests, and checks the counts in the responses.
+    pub(super) async fn run(self, server: &Endpoint, keys: &Keys) -> Result<(), Failure> {
         match self {
-            Self::Idle => {
-                tokio::time::sleep(driver.settings.hold).await;
-                Ok(())
-            }
-            Self::Count => check_count("keys", keys, reads::count(driver).await?),
-            Self::RangeCompare => reads::range_compare(driver).await,
-            Self::Hash => driver.call(HASH_KV, &HashKvRequest::default()).await,
-            Self::Pages => reads::read_in_pages(driver).await,
-            Self::Snapshot => {
-                let bytes_min = 1;
-                driver.download(SNAPSHOT, &SnapshotRequest::default(), bytes_min).await
-            }
-            Self::KeysOnly => {
-                driver.download(RANGE, &RangeRequest { keys_only: true, ..all }, keys * KEY_BYTES).await
-            }
-            Self::WatchHistory => {
-                let first_revision = 1;
-                let watch = reads::Watch::open(driver, first_revision).await?;
-                watch.receive_all(driver).await
-            }
-            Self::List => driver.download(RANGE, &all, keys * VALUE_BYTES).await,
-            Self::ListSorted => {
-                let sorted = RangeRequest {
-                    sort_order: SortOrder::Descend.into(),
-                    sort_target: SortTarget::Mod.into(),
-                    ..all
-                };
-                driver.download(RANGE, &sorted, keys * VALUE_BYTES).await
-            }
-            Self::ListJson => reads::list_json(driver).await,
-            Self::ListStorm => reads::list_storm(driver, self.clients()).await,
-            Self::StalledReaders => reads::stalled_readers(driver, self.clients()).await,
-            Self::TxnList => writes::txn_list(driver).await,
-            Self::DeletePrefix => writes::delete_all(driver).await,
-            Self::DeletePrevKv => {
-                let delete = DeleteRangeRequest { key: all.key, range_end: all.range_end, prev_kv: true };
-                driver.download(DELETE_RANGE, &delete, keys * VALUE_BYTES).await
-            }
-            Self::DeleteWatched => {
-                let from_next_change = 0;
-                let watch = reads::Watch::open(driver, from_next_change).await?;
-                tokio::try_join!(writes::delete_all(driver), watch.receive_all(driver)).map(drop)
-            }
-            Self::Revoke => {
-                writes::revoke(driver).await?;
-                check_count("keys", 0, reads::count(driver).await?)
-            }
-            Self::MassExpiry => reads::wait_until_empty(driver).await,
-            Self::LeaseList => reads::list_leases(driver).await,
-            Self::Compact => writes::compact(driver).await,
-            Self::Defragment => driver.call(DEFRAGMENT, &DefragmentRequest::default()).await,
-            Self::LargeValues => {
-                let value_count = keys.div_ceil(KEYS_PER_LARGE_VALUE);
-                writes::put_each(driver, self.clients(), value_count, LARGE_VALUE_BYTES).await
-            }
-            Self::PutFlood => {
-                let value_bytes = 16;
-                writes::put_each(driver, self.clients(), keys, value_bytes).await
-            }
+            Self::Pages => read_in_pages(server, keys).await,
+            Self::LargeValues => put_large_values(server, keys).await,
+            Self::DeletePrefix => delete_all(server, keys).await,
         }
     }
+}
+
+/// Writes every key once, in scattered order, so that revision order differs from key order as it
+/// does in production.
+async fn load(server: &Endpoint, keys: &Keys) -> Result<(), Failure> {
+    let values = Values::new(VALUE_BYTES, &mut SmallRng::seed_from_u64(1));
+    let write_batch = async |connection: &Connection, batch: u64| {
+        let mut rng = SmallRng::seed_from_u64(batch);
+        let numbers = batch * BATCH_KEYS..keys.count.min((batch + 1) * BATCH_KEYS);
+        let success = numbers.map(|number| put(keys.key(number * STRIDE), values.random(&mut rng))).collect();
+        connection.method(TXN).call(&TxnRequest { success, ..Default::default() }).await.map(drop)
+    };
+    concurrently(server, LOADING_CLIENTS, keys.count.div_ceil(BATCH_KEYS), write_batch).await
+}
+
+/// Reads all keys in pages at one revision, and checks that none is missing.
+async fn read_in_pages(server: &Endpoint, keys: &Keys) -> Result<(), Failure> {
+    let mut range = Connection::open(server).await?.method(RANGE);
+    let (key, range_end) = keys.all();
+    let mut request = RangeRequest { key, range_end, limit: PAGE_KEYS, ..Default::default() };
+    let mut key_count = 0;
+
+    loop {
+        let page: RangeResponse = decode(range.call(&request).await?)?;
+
+        // A page's count covers the rest of the range, regardless of the limit.
+        check_count("keys in total", keys.count, key_count + page.count as u64)?;
+        key_count += page.kvs.len() as u64;
+
+        let last = match page.kvs.last() {
+            Some(last) if page.more => last,
+            _ => return check_count("keys", keys.count, key_count),
+        };
+
+        // Continue directly after the last key, at the revision of the first page.
+        request.key = [&last.key[..], b"\0"].concat().into();
+        if request.revision == 0 {
+            request.revision = page.header.unwrap_or_default().revision;
+        }
+    }
+}
+
+/// Retries the puts that the server rejects because of overload.
+async fn put_large_values(server: &Endpoint, keys: &Keys) -> Result<(), Failure> {
+    let values = Values::new(LARGE_VALUE_BYTES, &mut SmallRng::seed_from_u64(1));
+    let put = async |connection: &Connection, number| loop {
+        let value = values.random(&mut SmallRng::seed_from_u64(number));
+        let request = PutRequest { key: keys.key(number), value, ..Default::default() };
+        match connection.method(PUT).call(&request).await {
+            Err(failure) if failure.message.contains("too many requests") => sleep(RETRY_PAUSE).await,
+            result => return result.map(drop),
+        }
+    };
+    concurrently(server, LARGE_VALUE_CLIENTS, keys.count.div_ceil(KEYS_PER_LARGE_VALUE), put).await
+}
+
+async fn delete_all(server: &Endpoint, keys: &Keys) -> Result<(), Failure> {
+    let (key, range_end) = keys.all();
+    let request = DeleteRangeRequest { key, range_end, prev_kv: false };
+    let response = Connection::open(server).await?.method(DELETE_RANGE).call(&request).await?;
+    check_count("deleted keys", keys.count, decode::<DeleteRangeResponse>(response)?.deleted as u64)
+}
+
+/// Runs `request` for each number below `total`, `clients` at a time and on as many connections.
+async fn concurrently(
+    server: &Endpoint,
+    clients: usize,
+    total: u64,
+    request: impl AsyncFn(&Connection, u64) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let connections = try_join_all((0..clients).map(|_| Connection::open(server))).await?;
+    let requests =
+        connections.iter().cycle().zip(0..total).map(|(connection, number)| request(connection, number));
+    stream::iter(requests).buffer_unordered(clients).try_collect().await
+}
+
+/// Fails unless the server has returned the expected number of items.
+fn check_count(items: &str, expected: u64, actual: u64) -> Result<(), Failure> {
+    if actual != expected {
+        return Err(Failure::wrong_response(format!("expected {expected} {items}, got {actual}")));
+    }
+    Ok(())
 }

@@ -1,216 +1,127 @@
-//! Runs one job on one cluster, and observes the bystanders, the members' memory and the Raft term.
+//! Runs one job on one server, and observes a bystander and the server's memory.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use futures::future::try_join_all;
-use rustix::process::Signal;
+use clap::Args;
 use tenure_proto::etcdserverpb::PutRequest;
 use tokio::time::{sleep, timeout};
 
-use super::driver::{Driver, Settings, grant};
 use super::job::Job;
 use crate::cluster::Cluster;
+use crate::data::Keys;
+use crate::duration::duration;
 use crate::failure::Failure;
-use crate::grpc::Connection;
+use crate::grpc::{Connection, Endpoint};
 use crate::outcome::{MIB, Metric};
-use crate::paths::PUT;
+use crate::paths::{LEASE_GRANT, PUT};
 use crate::probe::{self, Probes};
 use crate::process::anonymous_bytes;
-use crate::status;
+use crate::workload::lease;
 
+const KEY_BYTES: usize = 13;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
-/// Interval between a bystander's renewals, and between its puts.
+/// Interval between the bystander's renewals, and between its puts.
 const PROBE_INTERVAL: Duration = Duration::from_millis(10);
+/// Time limit for loading the data, and for the job.
+const TIME_LIMIT: Duration = Duration::from_secs(600);
 
-#[derive(Default)]
-pub(super) struct Measurement {
-    pub(super) metrics: Vec<Metric>,
-    /// Reasons for a non-zero exit code.
-    pub(super) problems: Vec<String>,
-    /// All members still respond, and none was killed.
-    pub(super) is_cluster_usable: bool,
+#[derive(Args)]
+pub(super) struct Settings {
+    /// Number of 1 KiB keys that the jobs work on
+    #[arg(long, default_value_t = 300_000, value_parser = clap::value_parser!(u64).range(10..=100_000_000))]
+    keys: u64,
+
+    /// TTL of the bystander's lease in seconds
+    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(i64).range(1..=3600))]
+    ttl: i64,
+
+    /// Pause after loading, and time for which the measurement continues after the job
+    #[arg(long, default_value = "2s", value_parser = duration)]
+    settle: Duration,
 }
 
-/// Runs and measures one job. Loads the job's data first, unless `is_loaded` is set.
+pub(super) struct Measurement {
+    pub(super) metrics: Vec<Metric>,
+    pub(super) is_lease_lost: bool,
+}
+
+/// Loads the job's data into a cluster of one member, and runs the job next to the bystander.
 pub(super) async fn measure(
     job: Job,
     cluster: &Cluster,
-    is_loaded: bool,
     settings: &Settings,
-) -> Measurement {
-    let mut measurement = Measurement::default();
-    match measurement.run(job, cluster, is_loaded, settings).await {
-        Ok(()) => measurement.is_cluster_usable = true,
-        Err(failure) => measurement.problems.push(failure.message),
-    }
-    measurement
+) -> Result<Measurement, Failure> {
+    let server = &cluster.endpoints()[0];
+    let pid = cluster.process_ids()[0];
+    let keys = Keys::new("big/", KEY_BYTES, settings.keys).map_err(Failure::setup)?;
+    observe_memory(pid, job.prepare(server, &keys)).await?;
+    sleep(settings.settle).await;
+
+    let initial_bytes = anonymous_bytes(pid)?;
+    let is_lease_lost = Arc::new(AtomicBool::new(false));
+    let bystander = start_bystander(server, settings.ttl, is_lease_lost.clone()).await?;
+    let timed_job = async {
+        let started = Instant::now();
+        job.run(server, &keys).await?;
+        let elapsed = started.elapsed();
+
+        // Servers may do a part of the work after they have responded.
+        sleep(settings.settle).await;
+        // A last renewal detects an expired lease.
+        bystander.wait_until_serving(None, TIME_LIMIT).await?;
+        Ok(elapsed)
+    };
+    let (elapsed, peak_bytes) = observe_memory(pid, timed_job).await?;
+
+    let is_lease_lost = is_lease_lost.load(Ordering::Relaxed);
+    let longest_ms = |kind| bystander.stats().longest_wait(kind, Instant::now()).as_secs_f64() * 1e3;
+    let metrics = vec![
+        Metric::lower("job time", "ms", elapsed.as_secs_f64() * 1e3),
+        Metric::lower("longest renewal", "ms", longest_ms("renewal")),
+        Metric::lower("longest put", "ms", longest_ms("put")),
+        Metric::lower("lease lost", "", f64::from(is_lease_lost)),
+        Metric::lower("added memory", "MiB", peak_bytes.saturating_sub(initial_bytes) as f64 / MIB),
+        Metric::lower("peak memory", "MiB", peak_bytes as f64 / MIB),
+    ];
+    Ok(Measurement { metrics, is_lease_lost })
 }
 
-impl Measurement {
-    /// Loads the data if necessary, runs the job next to the bystanders, and records the results.
-    /// An error means that the cluster cannot be reused.
-    async fn run(
-        &mut self,
-        job: Job,
-        cluster: &Cluster,
-        is_loaded: bool,
-        settings: &Settings,
-    ) -> Result<(), Failure> {
-        let driver = Driver::new(cluster.endpoints(), settings).await?;
-        if !is_loaded {
-            let prepared = Watchdog::new(cluster, settings)?.supervise(job.prepare(&driver)).await;
-            if let Err(failure) = prepared.flatten() {
-                return Err(Failure::setup(format!("cannot load the data: {}", failure.message)));
-            }
-            sleep(settings.settle).await;
-        }
-
-        let first_term = highest_term(cluster).await?;
-        let mut watchdog = Watchdog::new(cluster, settings)?;
-        let is_lease_lost = Arc::new(AtomicBool::new(false));
-        let bystanders = watchdog.supervise(start_bystanders(cluster, settings, &is_lease_lost)).await??;
-        let observed_job = async {
-            let started = Instant::now();
-            let result = job.run(&driver).await;
-            self.add_job(result, started.elapsed(), driver.received_bytes());
-
-            // Servers may do a part of the work after they have responded.
-            sleep(settings.settle).await;
-            // A last renewal detects an expired lease.
-            bystanders.wait_until_serving(None, settings.time_limit).await
-        };
-        let supervised = watchdog.supervise(observed_job).await;
-
-        // The observations are reported even if the watchdog cancelled the job.
-        self.add_observations(&bystanders, is_lease_lost.load(Ordering::Relaxed));
-        drop(bystanders);
-        self.metrics.extend(watchdog.metrics());
-        supervised??;
-
-        let elections = highest_term(cluster).await?.saturating_sub(first_term);
-        self.metrics.push(Metric::lower("elections", "", elections as f64));
-        if elections > 0 {
-            self.problems.push(format!("the Raft term rose by {elections}"));
-        }
-        Ok(())
-    }
-
-    /// Records the job's duration and response size, or its failure as a problem.
-    fn add_job(&mut self, result: Result<(), Failure>, elapsed: Duration, received_bytes: u64) {
-        if let Err(failure) = result {
-            self.problems.push(format!("the job failed after {elapsed:.1?}: {failure}"));
-            return;
-        }
-
-        self.metrics.push(Metric::lower("job time", "ms", elapsed.as_secs_f64() * 1e3));
-        if received_bytes > 0 {
-            self.metrics.push(Metric::neutral("received", "MiB", received_bytes as f64 / MIB));
-        }
-    }
-
-    /// Records the bystanders' metrics, and a lost lease as a problem.
-    fn add_observations(&mut self, bystanders: &Probes, is_lease_lost: bool) {
-        let longest_ms = |kind| bystanders.stats().longest_wait(kind, Instant::now()).as_secs_f64() * 1e3;
-        self.metrics.extend([
-            Metric::lower("longest renewal", "ms", longest_ms("renewal")),
-            Metric::lower("longest put", "ms", longest_ms("put")),
-            Metric::lower("lease lost", "", f64::from(is_lease_lost)),
-        ]);
-        if is_lease_lost {
-            self.problems.push("a bystander lost its lease".to_owned());
-        }
-    }
-}
-
-/// Starts one bystander per member, which renews its own lease and writes a key.
-async fn start_bystanders(
-    cluster: &Cluster,
-    settings: &Settings,
-    is_lease_lost: &Arc<AtomicBool>,
-) -> Result<Probes, Failure> {
-    let probes = Probes::new(cluster.endpoints(), PROBE_INTERVAL)?;
-    for (member, endpoint) in cluster.endpoints().iter().enumerate() {
-        let lease = grant(&Connection::open(endpoint).await?, 0, settings.ttl).await?;
-        let is_lease_lost = is_lease_lost.clone();
-        probes.start("renewal", member, move |connection| {
-            let is_lease_lost = is_lease_lost.clone();
-            async move { Ok(is_lease_lost.fetch_or(!probe::renew(&connection, lease).await?, Ordering::Relaxed)) }
-        });
-
-        probes.start("put", member, |connection: Connection| async move {
-            let put = PutRequest { key: "bystander".into(), value: "x".into(), ..Default::default() };
-            connection.method(PUT).call(&put).await
-        });
-    }
+/// Starts a client that renews a lease and writes a key.
+async fn start_bystander(server: &Endpoint, ttl: i64, is_lost: Arc<AtomicBool>) -> Result<Probes, Failure> {
+    let lease = lease::grant(&mut Connection::open(server).await?.method(LEASE_GRANT), ttl).await?.id;
+    let probes = Probes::new(vec![server.clone()], PROBE_INTERVAL)?;
+    probes.start("renewal", 0, move |connection| {
+        let is_lost = is_lost.clone();
+        async move { Ok(is_lost.fetch_or(!probe::renew(&connection, lease).await?, Ordering::Relaxed)) }
+    });
+    probes.start("put", 0, |connection: Connection| async move {
+        let put = PutRequest { key: "bystander".into(), value: "x".into(), ..Default::default() };
+        connection.method(PUT).call(&put).await
+    });
 
     // The time to connect does not count.
-    probes.wait_until_serving(None, settings.time_limit).await?;
+    probes.wait_until_serving(None, TIME_LIMIT).await?;
     probes.stats().reset(Instant::now());
     Ok(probes)
 }
 
-async fn highest_term(cluster: &Cluster) -> Result<u64, Failure> {
-    let statuses = try_join_all(cluster.endpoints().iter().map(status::fetch)).await?;
-    Ok(statuses.iter().map(|status| status.raft_term).max().unwrap_or_default())
-}
+/// Runs `work`, and also returns the peak of the server's anonymous memory meanwhile. Fails if the
+/// server exits or [`TIME_LIMIT`] passes.
+async fn observe_memory<T>(
+    pid: u32,
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<(T, u64), Failure> {
+    let started = Instant::now();
+    let mut work = std::pin::pin!(work);
+    let mut peak_bytes = 0;
 
-/// Samples the members' memory, and enforces the limits for memory and time.
-struct Watchdog<'a> {
-    cluster: &'a Cluster,
-    settings: &'a Settings,
-    /// Memory of each member when the watchdog was created.
-    initial_bytes: Vec<u64>,
-    peak_bytes: u64,
-    added_bytes: u64,
-}
-
-impl<'a> Watchdog<'a> {
-    fn new(cluster: &'a Cluster, settings: &'a Settings) -> Result<Self, Failure> {
-        let initial_bytes =
-            cluster.process_ids().into_iter().map(anonymous_bytes).collect::<Result<_, _>>()?;
-        Ok(Self { cluster, settings, initial_bytes, peak_bytes: 0, added_bytes: 0 })
-    }
-
-    /// Runs `work` while sampling the members' memory. Cancels it and fails if a limit is exceeded
-    /// or a member exits.
-    async fn supervise<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Failure> {
-        let limit = self.settings.time_limit;
-        let started = Instant::now();
-        let mut work = std::pin::pin!(work);
-
-        while started.elapsed() < limit {
-            self.sample()?;
-            if let Ok(output) = timeout(SAMPLE_INTERVAL, &mut work).await {
-                return Ok(output);
-            }
+    while started.elapsed() < TIME_LIMIT {
+        peak_bytes = peak_bytes.max(anonymous_bytes(pid)?);
+        if let Ok(result) = timeout(SAMPLE_INTERVAL, &mut work).await {
+            return Ok((result?, peak_bytes));
         }
-        Err(Failure::timed_out(format!("timed out after {limit:?}; raise --time-limit")))
     }
-
-    /// Updates the memory peaks. If a member exceeds `--memory-cap`, kills it and fails.
-    fn sample(&mut self) -> Result<(), Failure> {
-        for (member, pid) in self.cluster.process_ids().into_iter().enumerate() {
-            let bytes = anonymous_bytes(pid)?;
-            self.peak_bytes = self.peak_bytes.max(bytes);
-            self.added_bytes = self.added_bytes.max(bytes.saturating_sub(self.initial_bytes[member]));
-
-            let cap = self.settings.memory_cap;
-            if bytes > cap {
-                self.cluster.signal(member, Signal::KILL);
-                return Err(Failure::setup(format!(
-                    "killed member {member} for using {bytes} bytes; --memory-cap is {cap}"
-                )));
-            }
-        }
-        Ok(())
-    }
-
-    fn metrics(&self) -> [Metric; 2] {
-        [
-            Metric::lower("added memory", "MiB", self.added_bytes as f64 / MIB),
-            Metric::lower("peak memory", "MiB", self.peak_bytes as f64 / MIB),
-        ]
-    }
+    Err(Failure::timed_out(format!("not finished after {TIME_LIMIT:?}")))
 }

@@ -6,7 +6,7 @@ use tenure_harness::Launch;
 use crate::{SERVE_UNSTABLE, bench, parse_output, server_command, values};
 
 /// Small jobs, and a TTL that outlasts any pause of a busy machine.
-const FLAGS: &str = "--keys 650 --leases 20 --expire-after 1s --hold 10ms --settle 0s --ttl 600 --json";
+const FLAGS: &str = "--keys 650 --settle 0s --ttl 600 --json";
 
 async fn run(flags: &str, servers: &[&str]) -> (i32, Value, String) {
     let mut command = bench(&format!("bystander {FLAGS} {flags}"), "");
@@ -21,22 +21,21 @@ fn tenured() -> String {
 }
 
 #[tokio::test]
-#[ignore = "takes too long for the default run"]
 async fn every_job_completes_and_is_measured() {
-    let (code, report, stderr) = run("--share", &[&tenured()]).await;
+    let (code, report, stderr) = run("", &[&tenured()]).await;
     assert_eq!(code, 0, "{stderr}");
 
     let rows = report["rows"].as_array().unwrap();
     for metric in ["job time", "longest renewal", "longest put", "peak memory"] {
         let measured = rows.iter().filter(|row| row["metric"] == metric && row["a"][0].as_f64() > Some(0.0));
-        assert_eq!(measured.count(), 24, "{metric}: {stderr}");
+        assert_eq!(measured.count(), 3, "{metric}: {stderr}");
     }
 }
 
 #[tokio::test]
 async fn compared_servers_alternate_and_ratio_is_reported() {
     let server = server_command();
-    let flags = "--jobs large-values --members 3 --rounds 2 --name-a one --name-b two";
+    let flags = "--jobs large-values --rounds 2 --name-a one --name-b two";
     let (code, report, stderr) = run(flags, &[&server, &server]).await;
     assert_eq!(code, 0, "{stderr}");
 
@@ -47,14 +46,13 @@ async fn compared_servers_alternate_and_ratio_is_reported() {
 }
 
 #[tokio::test]
-async fn run_fails_on_lost_lease_and_leader_change() {
+async fn run_fails_on_lost_lease() {
     let server = format!("{SERVE_UNSTABLE}=1 {}", server_command());
     let (code, report, stderr) = run("--jobs large-values", &[&server]).await;
 
     assert_eq!(code, 1, "{stderr}");
-    assert!(stderr.contains("lost its lease") && stderr.contains("Raft term rose"), "{stderr}");
+    assert!(stderr.contains("lost its lease"), "{stderr}");
     assert_eq!(values(&report, "lease lost"), [1.0]);
-    assert!(values(&report, "elections")[0] > 0.0);
 }
 
 #[tokio::test]
@@ -63,17 +61,8 @@ async fn rejected_job_fails_without_reporting_a_duration() {
     let (code, report, stderr) = run("--jobs large-values", &[&server]).await;
 
     assert_eq!(code, 1, "{stderr}");
-    assert!(stderr.contains("the job failed") && !stderr.contains("job time"), "{stderr}");
-    assert_eq!(values(&report, "lease lost"), [0.0]);
-}
-
-#[tokio::test]
-async fn job_is_aborted_at_memory_or_time_limit() {
-    for (flag, value) in [("--memory-cap", "1KiB"), ("--time-limit", "1s")] {
-        let (code, _, stderr) = run(&format!("--jobs mass-expiry {flag} {value}"), &[&tenured()]).await;
-        assert_eq!(code, 1, "{stderr}");
-        assert!(stderr.contains(flag), "{stderr}");
-    }
+    assert!(stderr.contains("large-values on tenured: ") && stderr.contains("ResourceExhausted"), "{stderr}");
+    assert_eq!(report["rows"], serde_json::json!([]));
 }
 
 #[tokio::test]

@@ -171,7 +171,7 @@ async fn serve(url: &str) {
     let server = Server::default();
     server.state().member = std::env::var(SERVE_AS).unwrap().parse().unwrap();
     if std::env::var_os(SERVE_UNSTABLE).is_some() {
-        server.state().faults = Faults { forget_leases: true, raise_term: true, ..Faults::default() };
+        server.state().faults = Faults { forget_leases: true, ..Faults::default() };
     }
     server.serve(listener).await;
 }

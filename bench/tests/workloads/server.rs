@@ -37,8 +37,6 @@ pub struct Faults {
     pub lose_event_every: Option<u64>,
     /// Answers renewals as if the lease did not exist.
     pub forget_leases: bool,
-    /// Reports a new Raft term after every change.
-    pub raise_term: bool,
 }
 
 /// The server. Clones share its state.
@@ -356,8 +354,7 @@ impl Maintenance for Server {
         let state = self.state();
         let header = Some(ResponseHeader { member_id: state.member + 1, ..Default::default() });
         let raft_index = state.entries;
-        let raft_term = if state.faults.raise_term { raft_index } else { 0 };
-        Ok(Response::new(StatusResponse { header, leader: 1, raft_index, raft_term, ..Default::default() }))
+        Ok(Response::new(StatusResponse { header, leader: 1, raft_index, ..Default::default() }))
     }
 
     async fn alarm(&self, _: Request<AlarmRequest>) -> Result<Response<AlarmResponse>, Status> {
