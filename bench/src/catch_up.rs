@@ -5,7 +5,6 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use clap::ValueEnum;
 use rustix::process::Signal;
 use tokio::time::sleep_until;
 
@@ -17,7 +16,7 @@ use crate::process::Sample;
 use crate::run::{Limit, Measured};
 use crate::session::{Session, connections_for};
 use crate::status;
-use crate::workload::put::{KeyOrder, Putter};
+use crate::workload::put::putters;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Tolerated delay of the follower. While writes continue, it is always a few entries behind, so it
@@ -28,19 +27,9 @@ const MIN_RATE_WINDOW: Duration = Duration::from_secs(1);
 /// Time limit for the writes while the follower is stopped.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(1800);
 
-/// Ways to stop the follower.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum OutageMode {
-    /// Kill the follower, then restart it
-    Kill,
-    /// Suspend the follower with SIGSTOP, then resume it
-    Pause,
-}
-
 pub(crate) struct CatchUp {
     /// Number of puts while the follower is stopped.
     pub(crate) writes: u64,
-    pub(crate) mode: OutageMode,
     /// Time limit for catching up.
     pub(crate) timeout: Duration,
 }
@@ -74,14 +63,13 @@ impl CatchUp {
         let before = write(&remaining, &connections, "before", limit).await?;
 
         // Phase 2: the follower misses writes.
-        self.stop_follower(cluster, follower).await;
+        cluster.stop_member(follower, Signal::KILL).await;
         let outage_limit = Limit { total: Some(self.writes), ..unthrottled(OUTAGE_TIMEOUT) };
         let degraded = write(&remaining, &connections, "degraded", outage_limit).await?;
 
         // Phase 3: write until the follower has caught up.
-        self.resume_follower(cluster, follower)?;
-        let limit = Limit { rate: session.load.limit.rate, ..unthrottled(self.timeout) };
-        let run = remaining.begin("catching up", limit);
+        cluster.restart_member(follower)?;
+        let run = remaining.begin("catching up", unthrottled(self.timeout));
         let tasks = run.spawn(putters(&remaining, &connections));
         let catching_up = async {
             let catch_up_time = wait_until_caught_up(cluster, session, follower).await;
@@ -129,23 +117,6 @@ impl CatchUp {
             outcome.violations.push(violation);
         }
         outcome
-    }
-
-    async fn stop_follower(&self, cluster: &mut Cluster, follower: usize) {
-        match self.mode {
-            OutageMode::Kill => cluster.stop_member(follower, Signal::KILL).await,
-            OutageMode::Pause => cluster.signal(follower, Signal::STOP),
-        }
-    }
-
-    fn resume_follower(&self, cluster: &mut Cluster, follower: usize) -> Result<(), Failure> {
-        match self.mode {
-            OutageMode::Kill => cluster.restart_member(follower).map(drop),
-            OutageMode::Pause => {
-                cluster.signal(follower, Signal::CONT);
-                Ok(())
-            }
-        }
     }
 
     /// Returns the summed peak RSS of all members except the follower, in MiB.
@@ -214,13 +185,6 @@ async fn write(
     let run = session.begin(label, limit);
     let tasks = run.spawn(putters(session, connections));
     run.finish(tasks, async {}).await
-}
-
-fn putters(session: &Session, connections: &[Connection]) -> Vec<Putter> {
-    let values = session.values();
-    session.callers(connections, |connection, index| {
-        Putter::new(session, connection, index, values.clone(), KeyOrder::Random)
-    })
 }
 
 /// Returns a limit that bounds only the duration, not the rate or the number of requests.

@@ -69,13 +69,6 @@ impl Process {
         Some(status)
     }
 
-    /// Sends a signal, unless the process has ended.
-    pub(crate) fn signal(&self, signal: Signal) {
-        if RUNNING.lock().contains(&self.child.id()) {
-            send_signal(self.child.id(), signal);
-        }
-    }
-
     /// Sends a signal and waits for the process to exit. Kills the process after [`STOP_TIMEOUT`].
     pub(crate) async fn stop(&mut self, signal: Signal) {
         if self.exit_status().is_some() {

@@ -137,11 +137,6 @@ impl Cluster {
         Ok(started)
     }
 
-    /// Sends a signal to one member, without waiting for the process to exit.
-    pub(crate) fn signal(&self, number: usize, signal: Signal) {
-        self.members[number].process.signal(signal);
-    }
-
     /// Repeats `operation` every `interval` until it succeeds. Returns an error if a member exits,
     /// the time limit passes, or the run is stopped.
     pub(crate) async fn retry<T>(

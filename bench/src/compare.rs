@@ -99,7 +99,7 @@ impl Compare {
     /// and does not end the run; the message is that of the last such case.
     pub(crate) async fn run(&self, stop: Stop) -> Result<(Comparison, Option<String>), Failure> {
         if self.age.is_some() && self.plan.put_bytes().is_none() {
-            return Err(Failure::setup("--age requires --workloads put or put-sequential"));
+            return Err(Failure::setup("--age requires --workloads put"));
         }
 
         let mut aged_sides = None;

@@ -23,6 +23,8 @@ use crate::tally::{Errors, empty_histogram};
 use crate::usage::Meter;
 
 const KINDS: [&str; 2] = ["put", "get"];
+/// Interval between the puts to each member, and between the gets.
+const CALL_INTERVAL: Duration = Duration::from_millis(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Time for which a cluster is still observed after it has recovered, because another election may
 /// follow.
@@ -31,8 +33,6 @@ const OBSERVATION_TIME: Duration = Duration::from_secs(2);
 pub(crate) struct Failover {
     /// Number of leaders to kill, one after another.
     pub(crate) rounds: u32,
-    /// Puts per second sent to each member, and the same number of gets.
-    pub(crate) rate: u32,
     /// Time limit for the cluster's unavailability, and for a member to catch up.
     pub(crate) timeout: Duration,
 }
@@ -83,7 +83,7 @@ impl Failover {
     }
 
     fn start_probes(&self, session: &Session) -> Result<Probes, Failure> {
-        let probes = Probes::new(session.endpoints.clone(), Duration::from_secs(1) / self.rate)?;
+        let probes = Probes::new(session.endpoints.clone(), CALL_INTERVAL)?;
         for member in 0..session.endpoints.len() {
             let keys = session.keys.clone();
             let values = session.values();

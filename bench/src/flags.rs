@@ -26,8 +26,8 @@ const EXAMPLES: &str = "\
 Examples:
   tenure-bench put --endpoints 127.0.0.1:2379 --clients 256 --duration 10s
   tenure-bench put --clients 64 --rate 5000 --server-pid $(pidof etcd)
-  tenure-bench range --keys 10000 --span 100 --serializable --json
-  tenure-bench txn --shared 8 --total 100000
+  tenure-bench range --keys 10000 --span 100 --json
+  tenure-bench txn --total 100000
   tenure-bench watch --watchers 1000 --streams 10 --clients 4 --rate 500
   tenure-bench registry --instances 100000 --ttl 15 --server-pid $(pidof tenured)
   tenure-bench lock --names 1 --clients 16

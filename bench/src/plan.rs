@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::{Args, Parser, ValueEnum};
 use rustls::ClientConfig;
 
-use crate::catch_up::{CatchUp, OutageMode};
+use crate::catch_up::CatchUp;
 use crate::cluster::{Cluster, ClusterOptions};
 use crate::data::DataFlags;
 use crate::duration::duration;
@@ -64,33 +64,13 @@ pub(crate) struct Plan {
     #[command(flatten)]
     data: DataFlags,
 
-    /// Puts per second for `watch` [default: as many as the server accepts]
-    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
-    watch_rate: Option<u32>,
-
-    /// Number of connections for `watch` [default: one per 16 watchers]
-    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=10_000))]
-    watch_connections: Option<u32>,
-
     /// Number of leaders to kill for `failover`
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     failover_rounds: u32,
 
-    /// Rate of puts, and of gets, per member and second for `failover`
-    #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..=10_000))]
-    failover_rate: u32,
-
     /// Number of puts that a follower misses for `catch-up`
     #[arg(long, default_value_t = 200_000, value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     catch_up_writes: u64,
-
-    /// Puts per second before and after the outage of `catch-up` [default: as many as the cluster accepts]
-    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
-    catch_up_rate: Option<u32>,
-
-    /// Method of stopping the follower for `catch-up`
-    #[arg(long, value_enum, default_value_t = OutageMode::Kill)]
-    catch_up_by: OutageMode,
 
     /// Do not print progress on standard error
     #[arg(long)]
@@ -101,17 +81,10 @@ pub(crate) struct Plan {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Kind {
     Put,
-    PutSequential,
     Range,
-    RangeSerializable,
-    /// 100 keys per read
-    #[value(name = "range-100")]
-    Range100,
     /// 80 % reads of a key, 20 % puts
     Mixed,
     Txn,
-    /// All clients race for 8 keys
-    TxnShared,
     Lease,
     Keepalive,
     Watch,
@@ -150,7 +123,7 @@ impl Plan {
 
     /// Returns the size of a put's key and value, or `None` if a workload does more than put.
     pub(crate) fn put_bytes(&self) -> Option<u64> {
-        let only_puts = self.workloads.iter().all(|kind| matches!(kind, Kind::Put | Kind::PutSequential));
+        let only_puts = self.workloads.iter().all(|kind| *kind == Kind::Put);
         only_puts.then_some(u64::from(self.data.key_size + self.data.value_size))
     }
 
@@ -179,14 +152,14 @@ impl Plan {
 
         match case.kind {
             Kind::Failover => {
-                let rounds = self.failover_rounds;
-                let rate = self.failover_rate;
-                Failover { rounds, rate, timeout: self.ready_limit }.measure(cluster, &session).await
+                Failover { rounds: self.failover_rounds, timeout: self.ready_limit }
+                    .measure(cluster, &session)
+                    .await
             }
             Kind::CatchUp => {
-                let writes = self.catch_up_writes;
-                let mode = self.catch_up_by;
-                CatchUp { writes, mode, timeout: self.ready_limit }.measure(cluster, &session).await
+                CatchUp { writes: self.catch_up_writes, timeout: self.ready_limit }
+                    .measure(cluster, &session)
+                    .await
             }
             _ => self.workload(case, session.load.connections)?.run(&session).await,
         }
@@ -197,18 +170,13 @@ impl Plan {
         // For `watch`, the client count is the number of watchers; the number of writers is fixed.
         let clients = if case.kind == Kind::Watch { PUTTERS } else { case.clients };
 
-        let rate = self.rate(case.kind).map(f64::from);
         let endpoints = cluster.endpoints();
-        let connections = match self.watch_connections {
-            Some(connections) if case.kind == Kind::Watch => connections as usize,
-            _ => connections_for(case.clients, endpoints.len()),
-        };
 
         Ok(Session {
             load: Load {
                 clients,
-                connections,
-                limit: Limit { total: None, duration: self.duration, warmup: self.warmup, rate },
+                connections: connections_for(case.clients, endpoints.len()),
+                limit: Limit { total: None, duration: self.duration, warmup: self.warmup, rate: None },
                 seed: self.data.seed,
             },
             endpoints,
@@ -220,23 +188,10 @@ impl Plan {
         })
     }
 
-    /// Returns the fixed number of requests per second, which gives both sides the same work.
-    fn rate(&self, kind: Kind) -> Option<u32> {
-        match kind {
-            Kind::Watch => self.watch_rate,
-            Kind::CatchUp => self.catch_up_rate,
-            _ => None,
-        }
-    }
-
     /// Returns the workload of a case that only sends requests, by parsing its subcommand.
     fn workload(&self, case: Case, connections: usize) -> Result<Workload, Failure> {
         let command = match case.kind {
-            Kind::PutSequential => "put --sequential".to_owned(),
-            Kind::RangeSerializable => "range --serializable".to_owned(),
-            Kind::Range100 => "range --span 100".to_owned(),
             Kind::Mixed => "range --puts 20".to_owned(),
-            Kind::TxnShared => "txn --shared 8".to_owned(),
             // The clients are split into streams, each with a window of renewals in flight.
             Kind::Keepalive => format!("keepalive --window {}", case.clients.div_ceil(connections)),
             Kind::Watch => format!("watch --watchers {}", case.clients),
@@ -277,19 +232,11 @@ mod tests {
     }
 
     #[test]
-    fn fixed_rates_apply_only_to_their_workloads() {
-        let flags = ["plan", "--watch-rate", "30", "--catch-up-rate", "2000"];
-        let plan = Flags::try_parse_from(flags).unwrap().plan;
-        let rates = [Kind::Watch, Kind::CatchUp, Kind::Put].map(|kind| plan.rate(kind));
-        assert_eq!(rates, [Some(30), Some(2000), None]);
-    }
-
-    #[test]
     fn only_scalable_workloads_repeat_per_client_count() {
-        let flags = ["plan", "--workloads", "put,range-100,failover", "--clients", "8,16"];
+        let flags = ["plan", "--workloads", "put,range,failover", "--clients", "8,16"];
         let plan = Flags::try_parse_from(flags).unwrap().plan;
         let labels: Vec<_> = plan.cases().into_iter().map(Case::label).collect();
-        assert_eq!(labels, ["put 8", "put 16", "range-100 8", "range-100 16", "failover 64"]);
+        assert_eq!(labels, ["put 8", "put 16", "range 8", "range 16", "failover 64"]);
     }
 
     #[test]

@@ -78,11 +78,6 @@ impl Counts {
         sum
     }
 
-    /// Returns the number of responses of `kind`.
-    pub(crate) fn count(&self, kind: &str) -> u64 {
-        self.kinds.iter().find(|(name, _)| *name == kind).map_or(0, |(_, histogram)| histogram.len())
-    }
-
     fn merge(&mut self, other: Self) {
         for (kind, histogram) in other.kinds {
             self.histogram(kind).add(histogram).expect("all histograms have the same bounds");
@@ -132,6 +127,10 @@ pub(crate) fn empty_histogram() -> Histogram<u64> {
 mod tests {
     use super::*;
 
+    fn count(counts: &Counts, kind: &str) -> u64 {
+        counts.kinds.iter().find(|(name, _)| *name == kind).map_or(0, |(_, histogram)| histogram.len())
+    }
+
     #[test]
     fn take_merges_all_shards() {
         let tally = Tally::new(100);
@@ -145,7 +144,7 @@ mod tests {
         }
 
         let counts = tally.take();
-        assert_eq!((counts.count("grant"), counts.count("revoke"), counts.count("put")), (50, 50, 0));
+        assert_eq!((count(&counts, "grant"), count(&counts, "revoke"), count(&counts, "put")), (50, 50, 0));
         assert_eq!((counts.all().len(), counts.all().max(), counts.all().min()), (100, 99, 1));
         assert_eq!(counts.errors.total(), 100);
         assert_eq!(counts.errors.most_frequent(), Some(Failure::status("14", "gone")));
@@ -156,7 +155,7 @@ mod tests {
     fn latencies_above_the_maximum_are_clamped() {
         let mut counts = Counts::default();
         counts.record("put", Duration::from_secs(86_400));
-        assert_eq!(counts.count("put"), 1);
+        assert_eq!(count(&counts, "put"), 1);
         assert!(counts.all().max() >= LATENCY_US_MAX);
     }
 }

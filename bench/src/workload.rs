@@ -2,9 +2,9 @@
 //!
 //! | workload | one operation | additional checks |
 //! |---|---|---|
-//! | put | a put of a random key, or of the next one | |
+//! | put | a put of a random key | |
 //! | range | a read of one or several keys | all keys are found |
-//! | txn | a compare-and-swap | number of successful swaps |
+//! | txn | a compare-and-swap | |
 //! | lease | a grant or a revoke | |
 //! | keepalive | a renewal on a stream | no lease is gone |
 //! | watch | an event delivered to a watcher | no event is lost, duplicated or out of order |
@@ -31,14 +31,14 @@ use crate::session::Session;
 /// A workload with its own flags.
 #[derive(Clone, Debug, Parser)]
 pub(crate) enum Workload {
-    /// Put random keys, or keys in order
-    Put(put::Put),
+    /// Put random keys
+    Put,
     /// Read one or several keys
     Range(range::Range),
-    /// Compare-and-swap per-client or shared keys
-    Txn(txn::Txn),
+    /// Compare-and-swap one key per client
+    Txn,
     /// Grant leases and revoke them
-    Lease(lease::Lease),
+    Lease,
     /// Renew many leases over few streams
     Keepalive(keepalive::Keepalive),
     /// Deliver each put to many watchers and verify that no event is lost
@@ -54,10 +54,10 @@ impl Workload {
     /// if it could not be run at all.
     pub(crate) async fn run(&self, session: &Session) -> Result<Outcome, Failure> {
         match self {
-            Self::Put(put) => put.run(session).await,
+            Self::Put => put::run(session).await,
             Self::Range(range) => range.run(session).await,
-            Self::Txn(txn) => txn.run(session).await,
-            Self::Lease(lease) => lease.run(session).await,
+            Self::Txn => txn::run(session).await,
+            Self::Lease => lease::run(session).await,
             Self::Keepalive(keepalive) => keepalive.run(session).await,
             Self::Watch(watch) => watch.run(session).await,
             Self::Registry(registry) => registry.run(session).await,

@@ -17,39 +17,29 @@ use crate::run::{Run, Ticket};
 use crate::session::Session;
 use crate::workload::lease;
 
+/// Number of leases, which are renewed round-robin on one stream per connection.
+const LEASES: usize = 1000;
+const TTL_S: i64 = 600;
+
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Keepalive {
-    /// Number of leases, renewed round-robin
-    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
-    pub(crate) leases: u32,
-
-    /// Number of keepalive streams [default: one per connection]
-    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=10_000))]
-    pub(crate) streams: Option<u32>,
-
     /// Maximum number of renewals in flight per stream
     #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(crate) window: u32,
-
-    /// Time to live of the leases in seconds
-    #[arg(long, default_value_t = 600, value_parser = clap::value_parser!(i64).range(1..=1_000_000_000))]
-    pub(crate) ttl: i64,
 }
 
 impl Keepalive {
     /// Grants the leases, measures their renewals, and revokes them.
     pub(crate) async fn run(&self, session: &Session) -> Result<Outcome, Failure> {
         let connections = session.connect().await?;
-        let leases = lease::grant_many(session, &connections, self.leases as usize, self.ttl).await?;
-        let streams =
-            self.streams.map_or(session.load.connections, |streams| streams as usize).min(leases.len());
+        let leases = lease::grant_many(session, &connections, LEASES, TTL_S).await?;
+        let streams = connections.len().min(leases.len());
 
         // Distribute the leases over the streams round-robin.
         let mut renewers = Vec::with_capacity(streams);
-        for index in 0..streams {
+        for (index, connection) in connections.iter().take(streams).enumerate() {
             let assigned = leases.iter().skip(index).step_by(streams).copied().collect();
-            let (outgoing, incoming) =
-                connections[index % connections.len()].method(LEASE_KEEP_ALIVE).open().await?;
+            let (outgoing, incoming) = connection.method(LEASE_KEEP_ALIVE).open().await?;
             renewers.push(Renewer::new(outgoing, incoming, assigned, self.window as usize));
         }
 

@@ -1,6 +1,5 @@
 //! Grants and revokes leases in turn. Other workloads also get their leases from this module.
 
-use clap::Args;
 use tenure_proto::etcdserverpb::{LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest};
 
 use crate::failure::Failure;
@@ -10,32 +9,23 @@ use crate::paths::{LEASE_GRANT, LEASE_REVOKE};
 use crate::run::{Caller, Ticket};
 use crate::session::Session;
 
-#[derive(Args, Clone, Debug)]
-pub(crate) struct Lease {
-    /// Time to live of the leases in seconds
-    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(i64).range(1..=1_000_000_000))]
-    pub(crate) ttl: i64,
-}
+const TTL_S: i64 = 60;
 
-impl Lease {
-    pub(crate) async fn run(&self, session: &Session) -> Result<Outcome, Failure> {
-        let connections = session.connect().await?;
-        let callers = session.callers(&connections, |connection, _| LeaseCaller {
-            grant: connection.method(LEASE_GRANT),
-            revoke: connection.method(LEASE_REVOKE),
-            ttl: self.ttl,
-            held: None,
-        });
+pub(crate) async fn run(session: &Session) -> Result<Outcome, Failure> {
+    let connections = session.connect().await?;
+    let callers = session.callers(&connections, |connection, _| LeaseCaller {
+        grant: connection.method(LEASE_GRANT),
+        revoke: connection.method(LEASE_REVOKE),
+        held: None,
+    });
 
-        let measured = session.drive("lease", callers).await?;
-        Ok(Outcome::from_requests(session, "lease", measured))
-    }
+    let measured = session.drive("lease", callers).await?;
+    Ok(Outcome::from_requests(session, "lease", measured))
 }
 
 struct LeaseCaller {
     grant: Method,
     revoke: Method,
-    ttl: i64,
     held: Option<i64>,
 }
 
@@ -48,7 +38,7 @@ impl Caller for LeaseCaller {
                 Ok("revoke")
             }
             None => {
-                let granted = grant(&mut self.grant, self.ttl).await?;
+                let granted = grant(&mut self.grant, TTL_S).await?;
                 self.held = Some(granted.id);
                 Ok("grant")
             }

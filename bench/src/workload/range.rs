@@ -1,5 +1,5 @@
-//! Reads one key or several consecutive keys, linearizable or serializable. Some of the requests can
-//! be puts instead.
+//! Sends linearizable reads of one key or several consecutive keys. Some of the requests can be puts
+//! instead.
 
 use clap::Args;
 use prost::Message;
@@ -15,7 +15,7 @@ use crate::outcome::Outcome;
 use crate::paths::{RANGE, TXN};
 use crate::run::{Caller, Ticket};
 use crate::session::Session;
-use crate::workload::put::{KeyOrder, Putter};
+use crate::workload::put::Putter;
 
 /// Maximum number of puts per transaction while the keys are written.
 const BATCH_KEYS_MAX: u64 = 100;
@@ -24,10 +24,6 @@ const BATCH_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Range {
-    /// Use serializable reads, which a member serves without contacting the leader
-    #[arg(long)]
-    pub(crate) serializable: bool,
-
     /// Number of consecutive keys per read
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     pub(crate) span: u64,
@@ -35,23 +31,17 @@ pub(crate) struct Range {
     /// Percentage of requests that put a random key instead
     #[arg(long, value_name = "PERCENT", default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=99))]
     pub(crate) puts: u8,
-
-    /// Do not load the keys first; reads of missing keys are errors
-    #[arg(long)]
-    pub(crate) no_fill: bool,
 }
 
 impl Range {
-    /// Writes every key, unless `--no-fill` is set, and then measures the requests.
+    /// Writes every key and then measures the requests.
     pub(crate) async fn run(&self, session: &Session) -> Result<Outcome, Failure> {
         let connections = session.connect().await?;
-        if !self.no_fill {
-            fill(session, &connections).await?;
-        }
+        fill(session, &connections).await?;
 
         let values = session.values();
         let callers = session.callers(&connections, |connection, index| Reader {
-            putter: Putter::new(session, connection, index, values.clone(), KeyOrder::Random),
+            putter: Putter::new(session, connection, index, values.clone()),
             method: connection.method(RANGE),
             keys: session.keys.clone(),
             value_size: session.value_size,
@@ -65,11 +55,10 @@ impl Range {
 
     /// Returns the workload's name in reports, such as `range-100` or `80% range`.
     fn name(&self) -> String {
-        let consistency = if self.serializable { "range-serializable" } else { "range" };
         match (self.puts, self.span) {
-            (0, 1) => consistency.to_owned(),
-            (0, span) => format!("{consistency}-{span}"),
-            (puts, _) => format!("{}% {consistency}", 100 - puts),
+            (0, 1) => "range".to_owned(),
+            (0, span) => format!("range-{span}"),
+            (puts, _) => format!("{}% range", 100 - puts),
         }
     }
 }
@@ -115,7 +104,7 @@ impl Caller for Reader {
         }
 
         let span = self.range.span.min(self.keys.count);
-        let mut request = RangeRequest { serializable: self.range.serializable, ..Default::default() };
+        let mut request = RangeRequest::default();
         if span == 1 {
             request.key = self.keys.random(&mut self.rng);
         } else {

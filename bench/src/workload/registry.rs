@@ -1,6 +1,5 @@
-//! Registers instances and sends their heartbeats, many per message, either as often as necessary
-//! or as fast as the server responds. It measures the cost of a heartbeat and the number of log
-//! entries, which should be close to zero in the steady state.
+//! Registers instances and sends their heartbeats, many per message. It measures the cost of a
+//! heartbeat and the number of log entries, which should be close to zero in the steady state.
 
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -22,27 +21,18 @@ const REGISTER: &str = "/tenure.v1.Registry/Register";
 const HEARTBEAT: &str = "/tenure.v1.Registry/Heartbeat";
 const DEREGISTER: &str = "/tenure.v1.Registry/Deregister";
 
+const SERVICES: u32 = 100;
+const HEARTBEATS_PER_MESSAGE: usize = 500;
+
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Registry {
     /// Number of instances to register
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub(crate) instances: u32,
 
-    /// Number of services that the instances belong to
-    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100_000))]
-    pub(crate) services: u32,
-
-    /// Heartbeats per message
-    #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u32).range(1..=10_000))]
-    pub(crate) per_message: u32,
-
     /// Time to live of the instances in seconds
     #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(i64).range(2..=86_400))]
     pub(crate) ttl: i64,
-
-    /// Send heartbeats without pausing, instead of every third of the TTL (--rate counts messages)
-    #[arg(long)]
-    pub(crate) flat_out: bool,
 }
 
 impl Registry {
@@ -59,7 +49,7 @@ impl Registry {
         session.prepare("registering", instances.len() as u64, &connections, register).await?;
 
         let messages: Arc<[HeartbeatRequest]> = instances
-            .chunks(self.per_message as usize)
+            .chunks(HEARTBEATS_PER_MESSAGE)
             .map(|chunk| HeartbeatRequest { heartbeats: chunk.to_vec() })
             .collect();
 
@@ -75,7 +65,7 @@ impl Registry {
 
         // By default, each instance sends three heartbeats per TTL, as the client libraries do.
         let interval_s = self.ttl as f64 / 3.0;
-        let default_rate = (!self.flat_out).then_some(messages.len() as f64 / interval_s);
+        let default_rate = Some(messages.len() as f64 / interval_s);
         let limit = Limit { rate: session.load.limit.rate.or(default_rate), ..session.load.limit.clone() };
         let start_index = status::log_end(&session.endpoints).await?.index;
         let mut outcome = self.send(session, &connections, &messages, "registry", limit).await?;
@@ -116,7 +106,7 @@ impl Registry {
     fn heartbeat(&self, number: u32, incarnation: i64) -> Heartbeat {
         let [_, high, middle, low] = number.to_be_bytes();
         Heartbeat {
-            service: format!("bench-{}", number % self.services),
+            service: format!("bench-{}", number % SERVICES),
             id: format!("10.{high}.{middle}.{low}:8080"),
             incarnation,
             ..Heartbeat::default()

@@ -1,4 +1,4 @@
-//! Measures fan-out: many watchers on few streams watch the same key or prefix while other callers
+//! Measures fan-out: many watchers on few streams watch the same key while other callers
 //! put. Every watcher must receive every event once and in order. Each value contains the time at
 //! which its put was due, which gives the age of each event.
 
@@ -15,7 +15,7 @@ use tokio::sync::watch::Receiver;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::data::{Keys, Values};
+use crate::data::Values;
 use crate::duration::duration;
 use crate::failure::Failure;
 use crate::grpc::{Connection, Incoming, Method, Outgoing, decode};
@@ -39,10 +39,6 @@ pub(crate) struct Watch {
     /// Number of watch streams [default: one per connection]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(crate) streams: Option<u32>,
-
-    /// Watch the whole key space and put random keys, instead of using a single key
-    #[arg(long)]
-    pub(crate) whole: bool,
 
     /// Time without new events after which missing events count as lost
     #[arg(long, default_value = "10s", value_parser = duration)]
@@ -72,8 +68,6 @@ impl Watch {
         let values = session.values();
         let writers = run.spawn(session.callers(&connections, |connection, index| Putter {
             method: connection.method(PUT),
-            // Puts go to random keys if all keys are watched, and otherwise to the one watched key.
-            keys: self.whole.then(|| session.keys.clone()),
             key: session.keys.key(0),
             values: values.clone(),
             rng: session.rng(index),
@@ -96,15 +90,13 @@ impl Watch {
     async fn open(&self, session: &Session, connections: &[Connection]) -> Result<Vec<Stream>, Failure> {
         let count =
             self.streams.map_or(connections.len(), |streams| streams as usize).min(self.watchers as usize);
-        let (key, range_end) =
-            if self.whole { session.keys.all() } else { (session.keys.key(0), Bytes::new()) };
+        let key = session.keys.key(0);
 
         let mut streams = Vec::with_capacity(count);
         for index in 0..count {
             // Watchers are distributed over the streams round-robin.
             let watchers = (index..self.watchers as usize).step_by(count).count();
-            let requests = (0..watchers).map(|_| (key.clone(), range_end.clone()));
-            streams.push(Stream::open(&connections[index % connections.len()], requests).await?);
+            streams.push(Stream::open(&connections[index % connections.len()], &key, watchers).await?);
         }
         Ok(streams)
     }
@@ -162,23 +154,16 @@ struct Stream {
 }
 
 impl Stream {
-    /// Creates a watcher for each pair of key and range end, and waits until the server has
-    /// confirmed all of them.
-    async fn open(
-        connection: &Connection,
-        requests: impl Iterator<Item = (Bytes, Bytes)>,
-    ) -> Result<Self, Failure> {
+    /// Creates `watchers` watchers of a key, and waits until the server has confirmed all of them.
+    async fn open(connection: &Connection, key: &Bytes, watchers: usize) -> Result<Self, Failure> {
         let (mut outgoing, incoming) = connection.method(WATCH).open().await?;
-        // IDs count from 1, so the last ID is also the number of watchers.
-        let mut watch_id = 0;
-        for (key, range_end) in requests {
-            watch_id += 1;
-            let create = WatchCreateRequest { key, range_end, watch_id, ..Default::default() };
+        for watch_id in 1..=watchers as i64 {
+            let create = WatchCreateRequest { key: key.clone(), watch_id, ..Default::default() };
             outgoing.send(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) })?;
         }
 
         let mut stream =
-            Self { _outgoing: outgoing, incoming, stats: vec![WatcherStats::default(); watch_id as usize] };
+            Self { _outgoing: outgoing, incoming, stats: vec![WatcherStats::default(); watchers] };
         let created = timeout(CREATE_TIMEOUT, stream.wait_until_created()).await;
         created
             .map_err(|_| Failure::setup(format!("watchers were not created within {CREATE_TIMEOUT:?}")))??;
@@ -300,7 +285,6 @@ async fn wait_until_drained(
 
 struct Putter {
     method: Method,
-    keys: Option<Keys>,
     key: Bytes,
     values: Values,
     rng: SmallRng,
@@ -310,15 +294,15 @@ struct Putter {
 
 impl Caller for Putter {
     async fn step(&mut self, ticket: Ticket) -> Result<&'static str, Failure> {
-        let key = self.keys.as_ref().map_or_else(|| self.key.clone(), |keys| keys.random(&mut self.rng));
-
         // The value starts with the put's due time, from which watchers compute the latency.
         let mut value = BytesMut::from(self.values.random(&mut self.rng));
         let timestamp =
             u64::try_from(ticket.due.saturating_duration_since(self.epoch).as_nanos()).unwrap_or(u64::MAX);
         value[..STAMP_BYTES].copy_from_slice(&timestamp.to_be_bytes());
 
-        self.method.call(&PutRequest { key, value: value.freeze(), ..Default::default() }).await?;
+        self.method
+            .call(&PutRequest { key: self.key.clone(), value: value.freeze(), ..Default::default() })
+            .await?;
         self.acknowledged.fetch_add(1, Ordering::Relaxed);
         Ok(PUT_KIND)
     }

@@ -81,24 +81,21 @@ async fn range_fails_if_keys_are_missing() {
     assert_eq!((code, &report["operations"]), (0, &100.into()), "{stderr}");
     assert_eq!((&report["workload"], server.state().key_count()), (&"range-10".into(), 250));
 
-    let (_, code, report, _) = run("range --total 100 --keys 300 --no-fill", Faults::default()).await;
+    let forgetful = Faults { forget_keys: true, ..Default::default() };
+    let (_, code, report, _) = run("range --total 100 --keys 300", forgetful).await;
     assert_eq!((code, &report["errors"]["WrongAnswer"]), (1, &100.into()));
 }
 
 #[tokio::test]
-async fn compare_and_swap_conflicts_only_on_shared_keys() {
-    let (_, code, report, stderr) = run("txn --total 400 --clients 8", Faults::default()).await;
-    assert_eq!((code, &report["kinds"]["swapped"]["count"]), (0, &400.into()), "{stderr}");
+async fn compare_and_swap_recovers_from_a_stale_revision() {
+    let (server, address) = Server::start(Faults::default()).await;
 
-    for compare in ["mod", "version"] {
-        let shared = format!("txn --total 400 --clients 8 --shared 1 --compare {compare}");
-        let (server, code, report, stderr) = run(&shared, Faults::default()).await;
-
-        let swapped = report["kinds"]["swapped"]["count"].as_i64().unwrap();
-        let refused = report["kinds"]["refused"]["count"].as_i64().unwrap();
-        assert_eq!((code, swapped + refused), (0, 400), "{stderr}");
-        // The version of the only key is the number of swaps that the server applied.
-        assert_eq!(server.state().version_of_only_key(), swapped);
+    // The second run finds the key of the first one.
+    for (swapped, version) in [(100, 100), (99, 199)] {
+        let output = bench("txn --total 100 --clients 1", &address).output().await.unwrap();
+        let (code, report, stderr) = parse_output(output);
+        assert_eq!((code, &report["kinds"]["swapped"]["count"]), (0, &swapped.into()), "{stderr}");
+        assert_eq!(server.state().version_of_only_key(), version);
     }
 }
 
@@ -113,10 +110,10 @@ async fn lease_counts_match_the_server() {
 
 #[tokio::test]
 async fn keepalive_counts_renewals_and_fails_on_lost_leases() {
-    let renew = "keepalive --total 1000 --leases 50 --streams 3 --window 8";
+    let renew = "keepalive --total 1000 --connections 3 --window 8";
     let (server, code, report, stderr) = run(renew, Faults::default()).await;
     assert_eq!((code, &report["operations"], server.state().renewals), (0, &1000.into(), 1000), "{stderr}");
-    assert_eq!(server.state().leases(), [50, 50]);
+    assert_eq!(server.state().leases(), [1000, 1000]);
 
     let (_, code, report, _) = run(renew, Faults { forget_leases: true, ..Default::default() }).await;
     assert_eq!((code, &report["errors"]["WrongAnswer"]), (1, &1000.into()));
@@ -124,13 +121,11 @@ async fn keepalive_counts_renewals_and_fails_on_lost_leases() {
 
 #[tokio::test]
 async fn every_event_reaches_every_watcher_or_the_run_fails() {
-    for keys in ["", "--whole"] {
-        let watch = format!("watch --total 50 --clients 2 --watchers 12 --streams 5 {keys}");
-        let (server, code, report, stderr) = run(&watch, Faults::default()).await;
-        assert_eq!((code, &report["operations"], server.state().events), (0, &600.into(), 600), "{stderr}");
-        assert_eq!(report["latency_us"]["count"], 600);
-        assert_eq!(report["kinds"]["put"]["count"], 50);
-    }
+    let watch = "watch --total 50 --clients 2 --watchers 12 --streams 5";
+    let (server, code, report, stderr) = run(watch, Faults::default()).await;
+    assert_eq!((code, &report["operations"], server.state().events), (0, &600.into(), 600), "{stderr}");
+    assert_eq!(report["latency_us"]["count"], 600);
+    assert_eq!(report["kinds"]["put"]["count"], 50);
 
     let lossy = Faults { lose_event_every: Some(100), ..Default::default() };
     let (_, code, report, stderr) =
@@ -244,16 +239,13 @@ async fn failover_kills_and_restarts_each_leader() {
 #[tokio::test]
 #[ignore = "takes too long for the default run"]
 async fn catch_up_reports_missed_writes_and_rate() {
-    for mode in ["kill", "pause"] {
-        let catch_up = format!(
-            "compare --workloads catch-up --catch-up-by {mode} --catch-up-writes 500 --clients 4 --duration 1s --warmup 10ms"
-        );
-        let (code, report, stderr) = run_on_three_members(&catch_up).await;
+    let catch_up =
+        "compare --workloads catch-up --catch-up-writes 500 --clients 4 --duration 1s --warmup 10ms";
+    let (code, report, stderr) = run_on_three_members(catch_up).await;
 
-        assert_eq!(code, 0, "{stderr}");
-        assert_eq!(values(&report, "missed writes"), [500.0]);
-        assert!(values(&report, "rate kept")[0] > 0.0);
-    }
+    assert_eq!(code, 0, "{stderr}");
+    assert_eq!(values(&report, "missed writes"), [500.0]);
+    assert!(values(&report, "rate kept")[0] > 0.0);
 }
 
 #[tokio::test]

@@ -35,6 +35,8 @@ pub struct Faults {
     pub refuse_put_every: Option<u64>,
     /// Drops every n-th event.
     pub lose_event_every: Option<u64>,
+    /// Answers reads as if no key existed.
+    pub forget_keys: bool,
     /// Answers renewals as if the lease did not exist.
     pub forget_leases: bool,
 }
@@ -159,7 +161,7 @@ impl State {
 
     fn range(&self, range: &RangeRequest) -> RangeResponse {
         let matching = self.keys.values().filter(|kv| is_in_range(&kv.key, &range.key, &range.range_end));
-        let kvs: Vec<_> = matching.cloned().collect();
+        let kvs: Vec<_> = matching.filter(|_| !self.faults.forget_keys).cloned().collect();
         let count = kvs.len() as i64;
 
         RangeResponse {
@@ -188,7 +190,6 @@ impl State {
         let kv = self.keys.get(&compare.key);
         match compare.target_union {
             Some(TargetUnion::ModRevision(revision)) => kv.map_or(0, |kv| kv.mod_revision) == revision,
-            Some(TargetUnion::Version(version)) => kv.map_or(0, |kv| kv.version) == version,
             _ => false,
         }
     }
