@@ -29,29 +29,12 @@ pub(crate) struct TlsFlags {
     key: Option<PathBuf>,
 }
 
-#[derive(Args, Clone, Debug)]
-pub(crate) struct AccessFlags {
-    #[command(flatten)]
-    tls: TlsFlags,
-
-    /// User to log in as, once before the run
-    #[arg(long, value_name = "NAME:PASSWORD", value_parser = parse_credentials)]
-    user: Option<(String, String)>,
-}
-
 /// TLS settings, credentials and the cached auth token, shared by all connections to a cluster.
 #[derive(Debug, Default)]
 pub(crate) struct Access {
     pub(crate) tls: Option<Arc<ClientConfig>>,
     user: Option<(String, String)>,
     token: Mutex<Option<HeaderValue>>,
-}
-
-impl AccessFlags {
-    /// Loads the TLS files, and combines them with the user's credentials.
-    pub(crate) fn read(&self) -> Result<Access, String> {
-        Ok(Access::new(self.tls.read()?, self.user.clone()))
-    }
 }
 
 impl TlsFlags {
@@ -122,9 +105,4 @@ fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String
 
 fn file_error(path: &Path, reason: &dyn std::fmt::Display) -> String {
     format!("{}: {reason}", path.display())
-}
-
-fn parse_credentials(text: &str) -> Result<(String, String), String> {
-    let (name, password) = text.split_once(':').ok_or("expected NAME:PASSWORD")?;
-    Ok((name.to_owned(), password.to_owned()))
 }

@@ -18,7 +18,7 @@ use crate::command::Template;
 use crate::comparison::Comparison;
 use crate::failure::Failure;
 use crate::report::{print_stderr, summary};
-use crate::sides::{FormatFlags, SideFlags};
+use crate::sides::SideFlags;
 use crate::stop::Stop;
 
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -26,7 +26,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Args)]
 pub(crate) struct Bystander {
     #[command(flatten)]
-    sides: SideFlags,
+    pub(crate) sides: SideFlags,
 
     /// Jobs to run [default: all]
     #[arg(long, value_enum, value_delimiter = ',')]
@@ -46,9 +46,6 @@ pub(crate) struct Bystander {
     /// Do not print progress on standard error
     #[arg(long)]
     quiet: bool,
-
-    #[command(flatten)]
-    pub(crate) output: FormatFlags,
 }
 
 impl Bystander {

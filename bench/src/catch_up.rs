@@ -104,12 +104,12 @@ impl CatchUp {
         let mut outcome = Outcome::from_requests(session, "catch-up", during);
         outcome.errors.merge(earlier_errors);
         outcome.extra_metrics = vec![
-            Metric::lower("caught up", "ms", catch_up_time.as_secs_f64() * 1000.0),
-            Metric::higher("rate kept", "%", 100.0 * rate_during / rate_before.max(1e-9)),
-            Metric::higher("writes before", "/s", rate_before),
-            Metric::higher("writes without it", "/s", rate_degraded),
+            Metric::lower("catch-up time", "ms", catch_up_time.as_secs_f64() * 1000.0),
+            Metric::higher("write rate during catch-up", "%", 100.0 * rate_during / rate_before.max(1e-9)),
+            Metric::higher("writes with all members", "/s", rate_before),
+            Metric::higher("writes without the follower", "/s", rate_degraded),
             Metric::neutral("missed writes", "", missed as f64),
-            Metric::lower("peak RSS of the others", "MiB", peak_rss_mib),
+            Metric::lower("peak RSS of the other members", "MiB", peak_rss_mib),
         ];
 
         if missed < self.writes && !session.stop.is_set() {

@@ -20,7 +20,7 @@ use crate::history::History;
 use crate::outcome::Outcome;
 use crate::plan::{Case, Plan};
 use crate::report::{print_stderr, summary};
-use crate::sides::{FormatFlags, SideFlags};
+use crate::sides::SideFlags;
 use crate::stop::Stop;
 
 const EXAMPLES: &str = "\
@@ -31,7 +31,7 @@ A server whose command has --cert-file is measured over TLS, which requires --ca
 
 Example:
   tenure-bench compare --workloads failover,catch-up --members 3 --rounds 3 --a '...' --b '...'
-  tenure-bench compare --workloads put,range,txn --clients 64,256 --rounds 4 --duration 5s --markdown \\
+  tenure-bench compare --workloads put,range,txn --clients 64,256 --rounds 4 --duration 5s \\
     --a 'etcd --data-dir {dir} --listen-client-urls {client} --advertise-client-urls {client} --listen-peer-urls {peer}
          --initial-advertise-peer-urls {peer} --name {name} --initial-cluster {cluster}' \\
     --b 'tenured --data-dir {dir} --listen-client-urls {client} --advertise-client-urls {client} --listen-peer-urls {peer}
@@ -41,7 +41,7 @@ Example:
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Compare {
     #[command(flatten)]
-    sides: SideFlags,
+    pub(crate) sides: SideFlags,
 
     #[command(flatten)]
     tls: TlsFlags,
@@ -60,17 +60,6 @@ pub(crate) struct Compare {
     /// Amount of history that the compactions of --age keep
     #[arg(long, requires = "age", default_value = "500MiB", value_parser = tenure_units::parse_bytes)]
     history: u64,
-
-    /// Fraction of failed requests above which the exit code is 1
-    #[arg(long, default_value_t = 0.001)]
-    max_error_share: f64,
-
-    /// Number of load generator threads
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
-    pub(crate) threads: u32,
-
-    #[command(flatten)]
-    pub(crate) output: FormatFlags,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -217,7 +206,7 @@ impl Compare {
             if stop.is_set() {
                 return Ok(None);
             }
-            if let Some(text) = outcome.failure_reason(self.max_error_share) {
+            if let Some(text) = outcome.failure_reason() {
                 problem = Some(format!("{} on {name}: {text}", case.label()));
             }
             outcomes.push((side, outcome));
@@ -235,7 +224,6 @@ impl Compare {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::comparison::Format;
     use crate::flags::Command;
     use clap::Parser;
 
@@ -245,13 +233,6 @@ mod tests {
             Command::Compare(compare) => compare,
             _ => panic!("expected the compare subcommand"),
         }
-    }
-
-    #[test]
-    fn output_format_defaults_to_text() {
-        assert_eq!(compare(&[]).output.format(), Format::Text);
-        assert_eq!(compare(&["--markdown"]).output.format(), Format::Markdown);
-        assert_eq!(compare(&["--json"]).output.format(), Format::Json);
     }
 
     #[test]

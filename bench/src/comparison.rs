@@ -8,16 +8,8 @@ use std::fmt::Write as _;
 
 use serde::Serialize;
 
-use crate::outcome::{Better, Metric, Outcome, metric_label};
+use crate::outcome::{Better, Metric, Outcome};
 use crate::table::{Table, format_number};
-
-/// The output format of a comparison.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Format {
-    Text,
-    Markdown,
-    Json,
-}
 
 /// Minimum number of rounds for naming a better side. With fewer, one side is too often better in
 /// all of them by chance.
@@ -138,22 +130,14 @@ impl Comparison {
         &mut self.rows[index]
     }
 
-    pub(crate) fn render(&self, format: Format) -> String {
-        match format {
-            Format::Text => format!("{}\n{}", self.heading(""), self.table().text()),
-            Format::Markdown => format!("{}\n{}", self.heading("- "), self.table().markdown()),
-            Format::Json => self.json(),
-        }
-    }
-
-    /// Returns one line per side with its name and command, each prefixed by `bullet`.
-    fn heading(&self, bullet: &str) -> String {
+    /// Returns one line per side with its name and command, and then the table.
+    pub(crate) fn text(&self) -> String {
         let mut text = String::new();
         for (letter, (name, command)) in ["A", "B"].iter().zip(self.names.iter().zip(&self.commands)) {
             let command = command.split_whitespace().collect::<Vec<_>>().join(" ");
-            writeln!(text, "{bullet}{letter} = {name}: `{command}`").expect("writing to a string succeeds");
+            writeln!(text, "{letter} = {name}: `{command}`").expect("writing to a string succeeds");
         }
-        text
+        format!("{text}\n{}", self.table().text())
     }
 
     /// Builds the table of medians and ratios. With only one side, there are no ratios.
@@ -209,7 +193,7 @@ impl Comparison {
     }
 
     /// Serializes the values of all rounds, and adds the medians and ratios to each row.
-    fn json(&self) -> String {
+    pub(crate) fn json(&self) -> String {
         let mut value = serde_json::to_value(self).expect("plain numbers and strings are JSON");
 
         for (row, object) in self.rows.iter().zip(value["rows"].as_array_mut().into_iter().flatten()) {
@@ -227,7 +211,7 @@ impl Comparison {
 impl Row {
     /// Returns the metric's label and unit, as tables show them.
     fn label(&self) -> String {
-        format!("{} {}", metric_label(self.metric), self.unit).trim_end().to_owned()
+        format!("{} {}", self.metric, self.unit).trim_end().to_owned()
     }
 
     /// Returns B/A for each round in which A is not zero, in ascending order.
@@ -341,7 +325,7 @@ mod tests {
         single.add(64, &[outcome(100)]);
         single.add(64, &[outcome(300)]);
 
-        let text = single.render(Format::Text);
+        let text = single.text();
         let line = text.lines().find(|line| line.contains("throughput")).unwrap();
         let cells: Vec<_> = line.split_whitespace().collect();
         assert_eq!(cells, ["put", "64", "throughput", "/s", "100", "50-150", "2"]);
@@ -352,7 +336,7 @@ mod tests {
         let mut outcome = outcome(1000);
         outcome.errors.add(&crate::failure::Failure::status("14", "no leader"), 2);
 
-        let text = Comparison::of_single_run(&outcome).render(Format::Text);
+        let text = Comparison::of_single_run(&outcome).text();
         let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
         for part in [
             "requests 1,000",
@@ -370,7 +354,7 @@ mod tests {
     fn every_format_contains_the_results() {
         let comparison = compared(&[(100, 200)]);
 
-        let text = comparison.render(Format::Text);
+        let text = comparison.text();
         assert!(text.starts_with("A = etcd: `etcd {dir}`\nB = tenured: `tenured {dir}`\n"), "{text}");
         let line = text.lines().find(|line| line.contains("throughput")).unwrap();
         assert_eq!(
@@ -378,9 +362,7 @@ mod tests {
             ["put", "64", "throughput", "/s", "50", "100", "2.00", "2.00-2.00", "1"]
         );
 
-        assert!(comparison.render(Format::Markdown).contains("| put      | 64      | throughput /s"));
-
-        let json: serde_json::Value = serde_json::from_str(&comparison.render(Format::Json)).unwrap();
+        let json: serde_json::Value = serde_json::from_str(&comparison.json()).unwrap();
         assert_eq!(json["rows"][0]["ratio"], 2.0);
         assert_eq!(json["rows"][0]["a"], serde_json::json!([50.0]));
     }

@@ -6,6 +6,7 @@ use clap::Args;
 use rand::rngs::SmallRng;
 use rand::{Rng, RngExt};
 
+pub(crate) const KEY_BYTES: usize = 24;
 /// Size of the random data from which values are taken. A value is a slice of it, so creating one
 /// copies nothing.
 const POOL_BYTES: usize = 1 << 20;
@@ -17,26 +18,14 @@ pub(crate) struct DataFlags {
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
     pub(crate) keys: u64,
 
-    /// Key size in bytes
-    #[arg(long, default_value_t = 24, value_parser = clap::value_parser!(u32).range(1..=4096))]
-    pub(crate) key_size: u32,
-
-    /// Prefix of all keys
-    #[arg(long, default_value = "bench/")]
-    pub(crate) key_prefix: String,
-
     /// Value size in bytes
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(0..=100_000_000))]
     pub(crate) value_size: u32,
-
-    /// Seed for the random keys and values
-    #[arg(long, default_value_t = 1)]
-    pub(crate) seed: u64,
 }
 
 impl DataFlags {
     pub(crate) fn key_space(&self) -> Result<Keys, String> {
-        Keys::new(&self.key_prefix, self.key_size as usize, self.keys)
+        Keys::new("bench/", KEY_BYTES, self.keys)
     }
 }
 
@@ -55,10 +44,7 @@ impl Keys {
         let min_digits = (count.max(2) - 1).ilog10() as usize + 1;
         match size.checked_sub(prefix.len()) {
             Some(digits) if digits >= min_digits => Ok(Self { prefix: prefix.to_owned(), digits, count }),
-            _ => Err(format!(
-                "{count} keys with prefix {prefix:?} do not fit in {size} bytes: use --key-size {} or more",
-                prefix.len() + min_digits
-            )),
+            _ => Err(format!("{count} keys with prefix {prefix:?} do not fit in {size} bytes")),
         }
     }
 

@@ -22,6 +22,9 @@ use crate::status;
 use crate::tally::{Errors, empty_histogram};
 use crate::usage::Meter;
 
+/// Longest time in milliseconds without a successful call to any member: of puts, then of gets.
+type Outage = [f64; 2];
+
 const KINDS: [&str; 2] = ["put", "get"];
 /// Interval between the puts to each member, and between the gets.
 const CALL_INTERVAL: Duration = Duration::from_millis(5);
@@ -35,17 +38,6 @@ pub(crate) struct Failover {
     pub(crate) rounds: u32,
     /// Time limit for the cluster's unavailability, and for a member to catch up.
     pub(crate) timeout: Duration,
-}
-
-/// The effect of one killed leader in milliseconds. Arrays hold the value for puts, then for gets.
-struct Round {
-    /// Longest time without a successful call to any member.
-    outage: [f64; 2],
-    /// Longest time without a successful call at the surviving member that was unavailable longest.
-    slowest: [f64; 2],
-    /// Time from the restart of the killed member until it had applied everything that the others
-    /// had when it started.
-    recovery: f64,
 }
 
 impl Failover {
@@ -113,7 +105,7 @@ impl Failover {
         cluster: &mut Cluster,
         session: &Session,
         probes: &Probes,
-    ) -> Result<Round, Failure> {
+    ) -> Result<Outage, Failure> {
         probes.wait_until_serving(None, self.timeout).await?;
         let leader =
             cluster.retry(POLL_INTERVAL, async || status::find_leader(&session.endpoints).await).await?;
@@ -128,14 +120,11 @@ impl Failover {
         }
 
         let now = Instant::now();
-        let gap = |kind, member| ms(probes.stats().longest_gap(kind, member, now));
-        let survivors = || (0..session.endpoints.len()).filter(|member| *member != leader);
-        let outage = KINDS.map(|kind| gap(kind, None));
-        let slowest = KINDS.map(|kind| survivors().map(|member| gap(kind, Some(member))).fold(0.0, f64::max));
+        let outage = KINDS.map(|kind| ms(probes.stats().longest_gap(kind, now)));
 
-        // Restart the member, and time how long it takes to apply what the others have now.
+        // Restart the member, and wait until it has applied what the others have now.
         let target = status::log_end(&session.endpoints).await?.applied_index;
-        let started = cluster.restart_member(leader)?;
+        cluster.restart_member(leader)?;
         let restarted = session.endpoints[leader].clone();
         let check_caught_up = async || match status::fetch(&restarted).await?.raft_applied_index {
             applied if applied >= target => Ok(()),
@@ -143,32 +132,20 @@ impl Failover {
         };
         cluster.retry(POLL_INTERVAL, check_caught_up).await?;
 
-        Ok(Round { outage, slowest, recovery: ms(started.elapsed()) })
+        Ok(outage)
     }
 }
 
-/// Summarizes the rounds: the median and worst outages, and the median recovery time.
-fn round_metrics(rounds: &[Round]) -> Vec<Metric> {
-    // Puts first, then gets, as in the arrays of `Round`.
-    let names = [
-        ["put away, median", "put away, worst", "put away at the slowest member, median"],
-        ["get away, median", "get away, worst", "get away at the slowest member, median"],
-    ];
-    let median_of = |values: Vec<f64>| median(&values).unwrap_or_default();
+/// Summarizes the rounds by the median and the worst outage.
+fn round_metrics(rounds: &[Outage]) -> Vec<Metric> {
+    let names = [["put outage, median", "put outage, worst"], ["get outage, median", "get outage, worst"]];
 
     let mut metrics = vec![Metric::neutral("leaders killed", "", rounds.len() as f64)];
-    for (kind, [median_name, worst_name, slowest_name]) in names.into_iter().enumerate() {
-        let outages: Vec<f64> = rounds.iter().map(|round| round.outage[kind]).collect();
-        let worst_outage = outages.iter().copied().fold(0.0, f64::max);
-        let slowest_member_outages = rounds.iter().map(|round| round.slowest[kind]).collect();
-
-        metrics.push(Metric::lower(median_name, "ms", median_of(outages)));
-        metrics.push(Metric::lower(worst_name, "ms", worst_outage));
-        metrics.push(Metric::lower(slowest_name, "ms", median_of(slowest_member_outages)));
+    for (kind, [median_name, worst_name]) in names.into_iter().enumerate() {
+        let outages: Vec<f64> = rounds.iter().map(|round| round[kind]).collect();
+        metrics.push(Metric::lower(median_name, "ms", median(&outages).unwrap_or_default()));
+        metrics.push(Metric::lower(worst_name, "ms", outages.into_iter().fold(0.0, f64::max)));
     }
-
-    let recoveries = rounds.iter().map(|round| round.recovery).collect();
-    metrics.push(Metric::lower("back and caught up, median", "ms", median_of(recoveries)));
     metrics
 }
 
@@ -182,13 +159,12 @@ mod tests {
 
     #[test]
     fn metrics_report_the_median_and_the_worst_round() {
-        let round = |put, get| Round { outage: [put, get], slowest: [put + 1.0, get + 1.0], recovery: 50.0 };
-        let metrics = round_metrics(&[round(900.0, 1.0), round(1200.0, 2.0), round(5000.0, 3.0)]);
+        let metrics = round_metrics(&[[900.0, 1.0], [1200.0, 2.0], [5000.0, 3.0]]);
         let value = |name| metrics.iter().find(|metric| metric.name == name).map(|metric| metric.value);
 
-        assert_eq!(value("put away, median"), Some(1200.0));
-        assert_eq!(value("put away, worst"), Some(5000.0));
-        assert_eq!(value("get away at the slowest member, median"), Some(3.0));
+        assert_eq!(value("put outage, median"), Some(1200.0));
+        assert_eq!(value("put outage, worst"), Some(5000.0));
+        assert_eq!(value("get outage, median"), Some(2.0));
         assert_eq!(value("leaders killed"), Some(3.0));
     }
 }

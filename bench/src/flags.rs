@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, CommandFactory, Parser, Subcommand};
 
-use crate::access::AccessFlags;
+use crate::access::{Access, TlsFlags};
 use crate::age::Age;
 use crate::bystander::Bystander;
 use crate::compare::Compare;
@@ -71,7 +71,7 @@ pub(crate) struct CommonFlags {
     endpoints: Vec<Endpoint>,
 
     #[command(flatten)]
-    access: AccessFlags,
+    tls: TlsFlags,
 
     /// Number of concurrent clients
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=100_000))]
@@ -104,14 +104,6 @@ pub(crate) struct CommonFlags {
     #[arg(long, value_delimiter = ',')]
     server_pid: Vec<u32>,
 
-    /// Fraction of failed requests above which the exit code is 1
-    #[arg(long, default_value_t = 0.001)]
-    pub(crate) max_error_share: f64,
-
-    /// Number of load generator threads
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
-    pub(crate) threads: u32,
-
     /// Print one JSON object instead of a table
     #[arg(long)]
     pub(crate) json: bool,
@@ -122,11 +114,11 @@ pub(crate) struct CommonFlags {
 }
 
 impl CommonFlags {
-    /// Builds the workload's session. Fails if a TLS file is invalid or `--key-size` is too small.
+    /// Builds the workload's session. Fails if a TLS file is invalid.
     pub(crate) fn session(&self, stop: Stop) -> Result<Session, String> {
         let clients = self.clients as usize;
         let default_duration = if self.total.is_some() { DURATION_WITH_TOTAL } else { DURATION_DEFAULT };
-        let access = Arc::new(self.access.read()?);
+        let access = Arc::new(Access::new(self.tls.read()?, None));
         let connections = match self.connections {
             Some(count) => count as usize,
             None => connections_for(clients, self.endpoints.len()),
@@ -143,7 +135,6 @@ impl CommonFlags {
                     warmup: self.warmup,
                     rate: self.rate,
                 },
-                seed: self.data.seed,
             },
             keys: self.data.key_space()?,
             value_size: self.data.value_size as usize,

@@ -16,7 +16,7 @@
 //! history       writes and compacts history          child        child processes, and their guaranteed end
 //! report table  output formats                       access       TLS and the login
 //!                                                    users        authentication of the servers of a comparison
-//!                                                    grpc failure data process progress runtime stop: interfaces to the outside
+//!                                                    grpc failure data process progress stop: interfaces to the outside
 //! ```
 //!
 //! Exit codes: 0 measured; 1 errors, no operations, or a broken guarantee; 2 could not be run.
@@ -45,7 +45,6 @@ mod process;
 mod progress;
 mod report;
 mod run;
-mod runtime;
 mod session;
 mod sides;
 mod status;
@@ -60,10 +59,9 @@ use std::process::ExitCode;
 
 use clap::{ArgMatches, FromArgMatches};
 
-use crate::comparison::{Comparison, Format};
+use crate::comparison::Comparison;
 use crate::failure::Failure;
 use crate::flags::{Command, CommonFlags};
-use crate::runtime::runtime;
 use crate::stop::Stop;
 use crate::workload::Workload;
 
@@ -73,10 +71,12 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const EXIT_FAILED: u8 = 1;
 const EXIT_NOT_RUN: u8 = 2;
 
-fn main() -> ExitCode {
+// One thread avoids the cost of handing requests between threads.
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> ExitCode {
     child::kill_all_on_panic();
 
-    let (code, message) = match run_command(&flags::definition().get_matches()) {
+    let (code, message) = match run_command(&flags::definition().get_matches()).await {
         Ok(None) => return ExitCode::SUCCESS,
         Ok(Some(problem)) => (EXIT_FAILED, problem),
         Err(failure) => (EXIT_NOT_RUN, failure.to_string()),
@@ -85,57 +85,38 @@ fn main() -> ExitCode {
     ExitCode::from(code)
 }
 
-/// Runs the selected command on a new runtime. Returns the reason if the run failed its checks, and
-/// an error if it could not be run.
-fn run_command(matches: &ArgMatches) -> Result<Option<String>, Failure> {
+/// Runs the selected command. Returns the reason if the run failed its checks, and an error if it
+/// could not be run.
+async fn run_command(matches: &ArgMatches) -> Result<Option<String>, Failure> {
+    let stop =
+        Stop::on_signals().map_err(|error| Failure::setup(format!("cannot listen for signals: {error}")))?;
+
     match Command::from_arg_matches(matches).unwrap_or_else(|error| error.exit()) {
         Command::Workload(workload) => {
             let (_, flags) = matches.subcommand().expect("a workload is a subcommand");
             let common = CommonFlags::from_arg_matches(flags).unwrap_or_else(|error| error.exit());
-            runtime(common.threads)?.block_on(run_workload(&common, &workload))
+            run_workload(&common, &workload, stop).await
         }
-        Command::Compare(command) => {
-            let comparison = run_comparison(async |stop| command.run(stop).await, command.output.format());
-            runtime(command.threads)?.block_on(comparison)
-        }
-        Command::Age(command) => {
-            let threads = 1;
-            runtime(threads)?.block_on(async { command.run(stop_on_signals()?).await })
-        }
-        Command::Bystander(command) => {
-            let threads = 1;
-            let comparison = run_comparison(async |stop| command.run(stop).await, command.output.format());
-            runtime(threads)?.block_on(comparison)
-        }
+        Command::Compare(command) => command.run(stop).await.map(|result| command.sides.print(result)),
+        Command::Bystander(command) => command.run(stop).await.map(|result| command.sides.print(result)),
+        Command::Age(command) => command.run(stop).await,
     }
 }
 
-fn stop_on_signals() -> Result<Stop, Failure> {
-    Stop::on_signals().map_err(|error| Failure::setup(format!("cannot listen for signals: {error}")))
-}
-
 /// Runs one workload and prints its report. Returns the reason if the run failed its checks.
-async fn run_workload(common: &CommonFlags, workload: &Workload) -> Result<Option<String>, Failure> {
-    let stop = stop_on_signals()?;
+async fn run_workload(
+    common: &CommonFlags,
+    workload: &Workload,
+    stop: Stop,
+) -> Result<Option<String>, Failure> {
     let session = common.session(stop).map_err(Failure::setup)?;
 
     let outcome = workload.run(&session).await?;
     if common.json {
         report::print(&report::json(&outcome));
     } else {
-        report::print(&Comparison::of_single_run(&outcome).render(Format::Text));
+        report::print(&Comparison::of_single_run(&outcome).text());
         report::print_errors(&outcome);
     }
-    Ok(outcome.failure_reason(common.max_error_share))
-}
-
-/// Runs a comparison and prints the results, even if partial. Returns the reason if it failed.
-async fn run_comparison(
-    run: impl AsyncFnOnce(Stop) -> Result<(Comparison, Option<String>), Failure>,
-    format: Format,
-) -> Result<Option<String>, Failure> {
-    let stop = stop_on_signals()?;
-    let (comparison, problem) = run(stop).await?;
-    report::print(&comparison.render(format));
-    Ok(problem)
+    Ok(outcome.failure_reason())
 }

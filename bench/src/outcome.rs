@@ -34,7 +34,6 @@ pub(crate) struct Outcome {
 /// One number of the results.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct Metric {
-    /// Stable identifier in the JSON output. Tables show its [`metric_label`].
     pub(crate) name: &'static str,
     pub(crate) unit: &'static str,
     pub(crate) value: f64,
@@ -50,6 +49,8 @@ pub(crate) enum Better {
     Neither,
 }
 
+/// Fraction of failed requests above which a run is invalid.
+const ERROR_SHARE_MAX: f64 = 0.001;
 pub(crate) const MIB: f64 = 1024.0 * 1024.0;
 
 impl Metric {
@@ -63,26 +64,6 @@ impl Metric {
 
     pub(crate) fn neutral(name: &'static str, unit: &'static str, value: f64) -> Self {
         Self { name, unit, value, better: Better::Neither }
-    }
-}
-
-/// Returns the label of a metric in human-readable output. Unclear names get a separate label,
-/// because renaming them would break consumers of the JSON output.
-pub(crate) fn metric_label(name: &str) -> &str {
-    match name {
-        "put away, median" => "put outage, median",
-        "put away, worst" => "put outage, worst",
-        "put away at the slowest member, median" => "put outage at the slowest member, median",
-        "get away, median" => "get outage, median",
-        "get away, worst" => "get outage, worst",
-        "get away at the slowest member, median" => "get outage at the slowest member, median",
-        "back and caught up, median" => "restart and catch-up time, median",
-        "caught up" => "catch-up time",
-        "rate kept" => "write rate during catch-up",
-        "writes before" => "writes with all members",
-        "writes without it" => "writes without the follower",
-        "peak RSS of the others" => "peak RSS of the other members",
-        _ => name,
     }
 }
 
@@ -116,12 +97,6 @@ impl Outcome {
         (self.operations > 0).then(|| server.cpu.as_secs_f64() * 1e6 / self.operations as f64)
     }
 
-    /// Returns the CPU time per operation of the servers' busiest thread in microseconds.
-    pub(crate) fn busiest_thread_us(&self) -> Option<f64> {
-        let busiest = self.usage.busiest_thread?;
-        (self.operations > 0).then(|| busiest.as_secs_f64() * 1e6 / self.operations as f64)
-    }
-
     pub(crate) fn client_cpu_us(&self) -> f64 {
         self.usage.client_cpu.as_secs_f64() * 1e6 / self.operations.max(1) as f64
     }
@@ -138,13 +113,10 @@ impl Outcome {
         }
 
         // CPU time per operation is meaningless for a workload that waits for timers.
-        if self.has_throughput {
-            if let Some(cpu_us) = self.server_cpu_us() {
-                metrics.push(Metric::lower("server CPU", "µs/op", cpu_us));
-            }
-            if let Some(cpu_us) = self.busiest_thread_us() {
-                metrics.push(Metric::lower("busiest thread", "µs/op", cpu_us));
-            }
+        if self.has_throughput
+            && let Some(cpu_us) = self.server_cpu_us()
+        {
+            metrics.push(Metric::lower("server CPU", "µs/op", cpu_us));
         }
         if let Some(server) = self.usage.server {
             metrics.push(Metric::lower("peak RSS", "MiB", server.peak_rss_bytes as f64 / MIB));
@@ -155,7 +127,7 @@ impl Outcome {
     }
 
     /// Returns the reason why the run failed, or `None` if it is valid.
-    pub(crate) fn failure_reason(&self, error_share_max: f64) -> Option<String> {
+    pub(crate) fn failure_reason(&self) -> Option<String> {
         if let Some(violation) = self.violations.first() {
             return Some(violation.clone());
         }
@@ -171,7 +143,7 @@ impl Outcome {
         let has_lost_caller =
             self.errors.0.contains_key(DISCONNECTED) || self.errors.0.contains_key(UNANSWERED);
         let share = errors as f64 / (errors + self.operations) as f64;
-        if share > error_share_max || has_lost_caller {
+        if share > ERROR_SHARE_MAX || has_lost_caller {
             return Some(format!("{errors} errors ({:.3} % of requests), mostly {example}", share * 100.0));
         }
         None
@@ -201,12 +173,7 @@ pub(crate) mod tests {
             connections: 4,
             operations,
             unit: "requests",
-            usage: Usage {
-                elapsed,
-                client_cpu: Duration::from_millis(20),
-                server: Some(server),
-                busiest_thread: Some(Duration::from_millis(30)),
-            },
+            usage: Usage { elapsed, client_cpu: Duration::from_millis(20), server: Some(server) },
             latency: counts.all(),
             kinds: counts.kinds,
             errors: Errors::default(),
@@ -223,7 +190,6 @@ pub(crate) mod tests {
 
         assert_eq!(value("throughput"), Some(500.0));
         assert_eq!(value("server CPU"), Some(40.0));
-        assert_eq!(value("busiest thread"), Some(30.0));
         assert_eq!(value("peak RSS"), Some(3.0));
         assert_eq!(value("p50"), Some(599.0));
         assert_eq!(value("swapped"), Some(100.0));
@@ -231,21 +197,21 @@ pub(crate) mod tests {
 
     #[test]
     fn run_fails_on_errors_violations_or_no_operations() {
-        assert_eq!(outcome(1000).failure_reason(0.001), None);
-        assert!(outcome(0).failure_reason(1.0).is_some());
+        assert_eq!(outcome(1000).failure_reason(), None);
+        assert!(outcome(0).failure_reason().is_some());
 
         let mut few_errors = outcome(10_000);
         few_errors.errors.add(&Failure::status("14", "busy"), 5);
-        assert_eq!(few_errors.failure_reason(0.001), None);
+        assert_eq!(few_errors.failure_reason(), None);
         few_errors.errors.add(&Failure::status("14", "busy"), 50);
-        assert!(few_errors.failure_reason(0.001).is_some_and(|text| text.contains("Unavailable: busy")));
+        assert!(few_errors.failure_reason().is_some_and(|text| text.contains("Unavailable: busy")));
 
         let mut disconnected = outcome(1_000_000);
         disconnected.errors.add(&Failure::disconnected("gone"), 1);
-        assert!(disconnected.failure_reason(0.001).is_some());
+        assert!(disconnected.failure_reason().is_some());
 
         let mut lossy = outcome(1000);
         lossy.violations.push("3 events lost".into());
-        assert_eq!(lossy.failure_reason(1.0).as_deref(), Some("3 events lost"));
+        assert_eq!(lossy.failure_reason().as_deref(), Some("3 events lost"));
     }
 }

@@ -10,7 +10,7 @@ use rustls::ClientConfig;
 
 use crate::catch_up::CatchUp;
 use crate::cluster::{Cluster, ClusterOptions};
-use crate::data::DataFlags;
+use crate::data::{DataFlags, KEY_BYTES};
 use crate::duration::duration;
 use crate::failover::Failover;
 use crate::failure::Failure;
@@ -25,6 +25,8 @@ use crate::workload::Workload;
 const FIXED_CLIENTS: usize = 64;
 /// Number of callers that write during the `watch` workload.
 const PUTTERS: usize = 4;
+/// Time limit for a server to become ready, and for a member to catch up.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The workloads of a comparison, their duration and the number of members.
 #[derive(Args)]
@@ -56,10 +58,6 @@ pub(crate) struct Plan {
     /// Directory for the data [default: the system's temporary directory]
     #[arg(long)]
     dir: Option<PathBuf>,
-
-    /// Maximum time to wait for a server to become ready
-    #[arg(long, default_value = "60s", value_parser = duration)]
-    ready_limit: Duration,
 
     #[command(flatten)]
     data: DataFlags,
@@ -111,7 +109,7 @@ impl Plan {
         ClusterOptions {
             members: usize::from(self.members),
             dir: self.dir(),
-            ready_timeout: self.ready_limit,
+            ready_timeout: READY_TIMEOUT,
             tls,
             stop: stop.clone(),
         }
@@ -124,7 +122,7 @@ impl Plan {
     /// Returns the size of a put's key and value, or `None` if a workload does more than put.
     pub(crate) fn put_bytes(&self) -> Option<u64> {
         let only_puts = self.workloads.iter().all(|kind| *kind == Kind::Put);
-        only_puts.then_some(u64::from(self.data.key_size + self.data.value_size))
+        only_puts.then_some(KEY_BYTES as u64 + u64::from(self.data.value_size))
     }
 
     /// Returns every combination of workload and client count. A workload that ignores `--clients`
@@ -152,12 +150,12 @@ impl Plan {
 
         match case.kind {
             Kind::Failover => {
-                Failover { rounds: self.failover_rounds, timeout: self.ready_limit }
+                Failover { rounds: self.failover_rounds, timeout: READY_TIMEOUT }
                     .measure(cluster, &session)
                     .await
             }
             Kind::CatchUp => {
-                CatchUp { writes: self.catch_up_writes, timeout: self.ready_limit }
+                CatchUp { writes: self.catch_up_writes, timeout: READY_TIMEOUT }
                     .measure(cluster, &session)
                     .await
             }
@@ -177,7 +175,6 @@ impl Plan {
                 clients,
                 connections: connections_for(case.clients, endpoints.len()),
                 limit: Limit { total: None, duration: self.duration, warmup: self.warmup, rate: None },
-                seed: self.data.seed,
             },
             endpoints,
             keys: self.data.key_space()?,

@@ -94,9 +94,9 @@ impl ProbeStats {
         }
     }
 
-    /// Returns the longest time without a success at one member, or with `None` at all members.
-    pub(crate) fn longest_gap(&self, kind: &'static str, member: Option<usize>, now: Instant) -> Duration {
-        self.trackers.get(&(kind, member)).map(|tracker| tracker.longest_gap(now)).unwrap_or_default()
+    /// Returns the longest time without a success at any member.
+    pub(crate) fn longest_gap(&self, kind: &'static str, now: Instant) -> Duration {
+        self.trackers.get(&(kind, None)).map(|tracker| tracker.longest_gap(now)).unwrap_or_default()
     }
 
     /// Returns the longest time that a call took at any member, with its repetitions after failures.
@@ -276,16 +276,16 @@ mod tests {
     }
 
     #[test]
-    fn longest_gap_is_tracked_per_member_and_cluster() {
+    fn longest_gap_counts_the_successes_of_all_members() {
         let (mut stats, at) = start();
         for (member, ms) in [(0, 0), (1, 0), (0, 300), (1, 700), (0, 800)] {
             stats.record_success("put", member, at(ms), at(ms));
         }
 
-        let gap_ms = |member, now_ms| stats.longest_gap("put", member, at(now_ms)).as_millis();
-        assert_eq!([None, Some(0), Some(1)].map(|member| gap_ms(member, 800)), [400, 500, 700]);
+        let gap_ms = |now_ms| stats.longest_gap("put", at(now_ms)).as_millis();
+        assert_eq!(gap_ms(800), 400);
         // A gap that has not ended yet counts too.
-        assert_eq!(gap_ms(Some(1), 2000), 1300);
+        assert_eq!(gap_ms(2000), 1200);
     }
 
     #[test]

@@ -1,6 +1,5 @@
 //! CPU time and memory of processes, read from `/proc`. Linux only.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::time::Duration;
 
@@ -61,30 +60,6 @@ pub(crate) fn anonymous_bytes(pid: u32) -> Result<u64, Failure> {
         .ok_or_else(|| Failure::setup(format!("server process {pid} has exited")))
 }
 
-/// The CPU time of each thread of some processes.
-#[derive(Debug, Default)]
-pub(crate) struct ThreadTimes(BTreeMap<String, Duration>);
-
-impl ThreadTimes {
-    /// Reads the CPU time of every thread of the processes `pids`. Skips threads that have exited.
-    pub(crate) fn of(pids: &[u32]) -> Self {
-        let threads = |pid: &u32| fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
-        let time = |thread: fs::DirEntry| {
-            let ticks = parse_cpu_ticks(&fs::read_to_string(thread.path().join("stat")).ok()?)?;
-            Some((thread.file_name().to_string_lossy().into_owned(), ticks_to_duration(ticks)))
-        };
-        Self(pids.iter().flat_map(threads).filter_map(time).collect())
-    }
-
-    /// Returns the CPU time that the busiest thread has used since the sample `before`.
-    pub(crate) fn busiest_since(&self, before: &Self) -> Option<Duration> {
-        let used = |(thread, time): (&String, &Duration)| {
-            time.saturating_sub(before.0.get(thread).copied().unwrap_or_default())
-        };
-        self.0.iter().map(used).max()
-    }
-}
-
 fn ticks_to_duration(ticks: u64) -> Duration {
     Duration::from_micros(ticks * (1_000_000 / rustix::param::clock_ticks_per_second()))
 }
@@ -117,19 +92,6 @@ mod tests {
         let stat = "7 (a) b (c)) S 1 7 7 0 -1 4194560 123 0 5 0 250 31 0 0 20 0 9 0 77 1000 200";
         assert_eq!(parse_cpu_ticks(stat), Some(281));
         assert_eq!(parse_cpu_ticks("7 (x) S 1"), None);
-    }
-
-    #[test]
-    fn busiest_thread_has_the_largest_cpu_increase() {
-        let times = |entries: &[(&str, u64)]| {
-            ThreadTimes(entries.iter().map(|(id, ms)| ((*id).into(), Duration::from_millis(*ms))).collect())
-        };
-        let before = times(&[("1", 900), ("2", 10)]);
-        let after = times(&[("1", 950), ("2", 80), ("3", 60)]);
-
-        assert_eq!(after.busiest_since(&before), Some(Duration::from_millis(70)));
-        assert_eq!(times(&[]).busiest_since(&before), None);
-        assert!(!ThreadTimes::of(&[std::process::id()]).0.is_empty());
     }
 
     #[test]

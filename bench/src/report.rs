@@ -6,7 +6,7 @@ use std::io::Write as _;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use crate::outcome::{Metric, Outcome, metric_label};
+use crate::outcome::{Metric, Outcome};
 use crate::table::format_number;
 
 /// Writes to standard output. A reader that has closed the pipe is not an error.
@@ -23,9 +23,7 @@ pub(crate) fn print_stderr(text: &str) {
 /// Returns the metrics on one line.
 pub(crate) fn summary(metrics: &[Metric]) -> String {
     let format_metric = |metric: &Metric| {
-        format!("{} {} {}", metric_label(metric.name), format_number(metric.value), metric.unit)
-            .trim_end()
-            .to_owned()
+        format!("{} {} {}", metric.name, format_number(metric.value), metric.unit).trim_end().to_owned()
     };
     metrics.iter().map(format_metric).collect::<Vec<_>>().join(", ")
 }
@@ -64,7 +62,6 @@ struct JsonReport<'a> {
     facts: BTreeMap<&'a str, f64>,
     violations: &'a [String],
     server_cpu_us_per_op: Option<f64>,
-    server_busiest_thread_us_per_op: Option<f64>,
     server_rss_bytes: Option<u64>,
     server_peak_rss_bytes: Option<u64>,
     client_cpu_us_per_op: f64,
@@ -88,7 +85,6 @@ impl<'a> JsonReport<'a> {
             facts: outcome.extra_metrics.iter().map(|metric| (metric.name, metric.value)).collect(),
             violations: &outcome.violations,
             server_cpu_us_per_op: outcome.server_cpu_us(),
-            server_busiest_thread_us_per_op: outcome.busiest_thread_us(),
             server_rss_bytes: outcome.usage.server.map(|sample| sample.rss_bytes),
             server_peak_rss_bytes: outcome.usage.server.map(|sample| sample.peak_rss_bytes),
             client_cpu_us_per_op: outcome.client_cpu_us(),

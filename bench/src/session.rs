@@ -39,7 +39,6 @@ pub(crate) struct Load {
     pub(crate) clients: usize,
     pub(crate) connections: usize,
     pub(crate) limit: Limit,
-    pub(crate) seed: u64,
 }
 
 /// Returns the default number of connections: one per 16 clients, as is typical for etcd's
@@ -113,12 +112,9 @@ impl Session {
         Err(Failure::setup(format!("{label}: {problem}")))
     }
 
-    /// Returns the random generator for caller number `stream`, reproducible from the seed.
+    /// Returns the random generator for caller number `stream`, which is the same in every run.
     pub(crate) fn rng(&self, stream: usize) -> SmallRng {
-        // The multiplier (2^64 / golden ratio) keeps the streams of adjacent seeds apart.
-        SmallRng::seed_from_u64(
-            self.load.seed.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(stream as u64),
-        )
+        SmallRng::seed_from_u64(stream as u64)
     }
 
     /// Generates the pool of random values, with a seed that differs from every caller's seed.

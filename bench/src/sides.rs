@@ -3,7 +3,8 @@
 use clap::Args;
 
 use crate::command::Template;
-use crate::comparison::{Comparison, Format};
+use crate::comparison::Comparison;
+use crate::report;
 
 #[derive(Args)]
 pub(crate) struct SideFlags {
@@ -15,13 +16,9 @@ pub(crate) struct SideFlags {
     #[arg(long)]
     b: Option<Template>,
 
-    /// Name of server A in the results [default: the name of its executable]
+    /// Print one JSON object with the numbers of every round
     #[arg(long)]
-    name_a: Option<String>,
-
-    /// Name of server B in the results [default: the name of its executable]
-    #[arg(long)]
-    name_b: Option<String>,
+    json: bool,
 }
 
 impl SideFlags {
@@ -31,9 +28,14 @@ impl SideFlags {
 
     /// Returns an empty comparison of these servers.
     pub(crate) fn comparison(&self) -> Comparison {
-        let sides = self.templates().zip([&self.name_a, &self.name_b]);
-        let names = sides.map(|(template, name)| name.clone().unwrap_or_else(|| template.program_name()));
+        let names = self.templates().map(Template::program_name);
         Comparison::new(names.collect(), self.templates().map(Template::to_string).collect())
+    }
+
+    /// Prints the results, even if partial, and returns the reason why the comparison failed.
+    pub(crate) fn print(&self, (comparison, problem): (Comparison, Option<String>)) -> Option<String> {
+        report::print(&if self.json { comparison.json() } else { comparison.text() });
+        problem
     }
 
     /// Returns the indexes of the sides in the order in which a round measures them.
@@ -44,28 +46,5 @@ impl SideFlags {
             order.reverse();
         }
         order
-    }
-}
-
-#[derive(Args)]
-pub(crate) struct FormatFlags {
-    /// Print a Markdown table
-    #[arg(long, conflicts_with = "json")]
-    markdown: bool,
-
-    /// Print one JSON object with the numbers of every round
-    #[arg(long)]
-    json: bool,
-}
-
-impl FormatFlags {
-    pub(crate) fn format(&self) -> Format {
-        if self.json {
-            Format::Json
-        } else if self.markdown {
-            Format::Markdown
-        } else {
-            Format::Text
-        }
     }
 }

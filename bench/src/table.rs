@@ -1,5 +1,4 @@
-//! Text tables, aligned for a terminal or as Markdown. Numbers have three or four digits, which is
-//! enough to compare them.
+//! Text tables for a terminal. Numbers have three or four digits, which is enough to compare them.
 
 /// A table whose first `left` columns contain words and are left-aligned. The others contain
 /// numbers and are right-aligned.
@@ -23,22 +22,6 @@ impl Table {
         let format_row =
             |row: &Vec<String>| format!("{}\n", self.pad_row(row, &widths).join("  ").trim_end());
         self.rows.iter().map(format_row).collect()
-    }
-
-    pub(crate) fn markdown(&self) -> String {
-        let widths = self.widths();
-        let mut lines = Vec::new();
-        for row in &self.rows {
-            lines.push(format!("| {} |\n", self.pad_row(row, &widths).join(" | ")));
-        }
-
-        // The colons in the rule under the headers set each column's alignment.
-        let rule = widths.iter().enumerate().map(|(index, width)| {
-            let dashes = "-".repeat(width.saturating_sub(1).max(2));
-            if index < self.left { format!(":{dashes}") } else { format!("{dashes}:") }
-        });
-        lines.insert(1, format!("| {} |\n", rule.collect::<Vec<_>>().join(" | ")));
-        lines.concat()
     }
 
     /// Returns the width of each column's longest cell, in characters.
@@ -97,14 +80,6 @@ mod tests {
     #[test]
     fn text_is_left_aligned_and_numbers_right_aligned() {
         assert_eq!(sample().text(), "name             µs\nput           1,234\nserializable      7\n");
-    }
-
-    #[test]
-    fn markdown_has_a_rule_under_the_headers() {
-        let markdown = sample().markdown();
-        let lines: Vec<_> = markdown.lines().collect();
-        assert_eq!(lines[1], "| :----------- | ----: |");
-        assert_eq!(lines[3], "| serializable |     7 |");
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::failure::Failure;
-use crate::process::{Sample, ThreadTimes};
+use crate::process::Sample;
 
 /// The measurements of a time span.
 #[derive(Clone, Copy, Debug, Default)]
@@ -13,9 +13,6 @@ pub(crate) struct Usage {
     /// CPU time of the server processes in the span, and their memory at its end. `None` if the
     /// processes are unknown.
     pub(crate) server: Option<Sample>,
-    /// CPU time of the server thread that used most. It limits what a machine with many cores can
-    /// do. `None` if the processes are unknown.
-    pub(crate) busiest_thread: Option<Duration>,
 }
 
 /// A running measurement.
@@ -24,7 +21,6 @@ pub(crate) struct Meter {
     server_pids: Vec<u32>,
     client: Sample,
     server: Option<Sample>,
-    threads: ThreadTimes,
 }
 
 impl Meter {
@@ -33,13 +29,7 @@ impl Meter {
     pub(crate) fn begin(start: Instant, server_pids: &[u32]) -> Result<Self, Failure> {
         let client = Sample::of_self()?;
         let server = sample(server_pids)?;
-        Ok(Self {
-            start,
-            server_pids: server_pids.to_vec(),
-            client,
-            server,
-            threads: ThreadTimes::of(server_pids),
-        })
+        Ok(Self { start, server_pids: server_pids.to_vec(), client, server })
     }
 
     /// Returns the time and CPU time used since the start, and the servers' current memory.
@@ -53,8 +43,7 @@ impl Meter {
         };
 
         let client_cpu = Sample::of_self()?.cpu.saturating_sub(self.client.cpu);
-        let busiest_thread = ThreadTimes::of(&self.server_pids).busiest_since(&self.threads);
-        Ok(Usage { elapsed, client_cpu, server, busiest_thread })
+        Ok(Usage { elapsed, client_cpu, server })
     }
 }
 

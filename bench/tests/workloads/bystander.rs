@@ -35,12 +35,12 @@ async fn every_job_completes_and_is_measured() {
 #[tokio::test]
 async fn compared_servers_alternate_and_ratio_is_reported() {
     let server = server_command();
-    let flags = "--jobs large-values --rounds 2 --name-a one --name-b two";
+    let flags = "--jobs large-values --rounds 2";
     let (code, report, stderr) = run(flags, &[&server, &server]).await;
     assert_eq!(code, 0, "{stderr}");
 
-    let order = stderr.split("large-values on ").skip(1).map(|rest| &rest[..3]);
-    assert_eq!(order.collect::<Vec<_>>(), ["one", "two", "two", "one"]);
+    let order = stderr.lines().filter_map(|line| line.split_once(": job time")?.0.chars().last());
+    assert_eq!(order.collect::<Vec<_>>(), ['A', 'B', 'B', 'A']);
     assert!(report["rows"][0]["ratio"].as_f64() > Some(0.0), "{report}");
     assert_eq!(values(&report, "lease lost"), [0.0, 0.0]);
 }

@@ -69,9 +69,6 @@ async fn refused_requests_are_counted_by_code_and_fail_the_run() {
         stderr.contains("50 errors (10.000 % of requests), mostly Unavailable: injected failure"),
         "{stderr}"
     );
-
-    let tolerant = "put --total 100 --clients 20 --max-error-share 0.2";
-    assert_eq!(run(tolerant, faults).await.1, 0);
 }
 
 #[tokio::test]
@@ -188,12 +185,10 @@ async fn compare_measures_both_sides_in_every_round() {
     let mut compare =
         bench("compare --workloads put,watch --clients 4 --rounds 2 --duration 2s --warmup 10ms", "");
     let command = server_command();
-    compare
-        .args(["--a", &command, "--b", &command, "--name-a", "one", "--name-b", "two", "--json", "--quiet"]);
+    compare.args(["--a", &command, "--b", &command, "--json", "--quiet"]);
     let (code, report, stderr) = parse_output(compare.output().await.unwrap());
 
     assert_eq!(code, 0, "{stderr}");
-    assert_eq!(report["names"], serde_json::json!(["one", "two"]));
     for workload in ["put", "watch"] {
         for metric in ["throughput", "p50", "p99", "server CPU", "peak RSS"] {
             let rows = report["rows"].as_array().unwrap();
@@ -230,7 +225,7 @@ async fn failover_kills_and_restarts_each_leader() {
 
     assert_eq!(code, 0, "{stderr}");
     assert_eq!(values(&report, "leaders killed"), [2.0]);
-    for metric in ["put away, median", "get away, worst", "back and caught up, median"] {
+    for metric in ["put outage, median", "get outage, worst"] {
         assert!(values(&report, metric)[0] > 0.0, "{metric}");
     }
     assert!(values(&report, "failed calls")[0] > 0.0, "the killed member's clients were cut off");
@@ -245,7 +240,7 @@ async fn catch_up_reports_missed_writes_and_rate() {
 
     assert_eq!(code, 0, "{stderr}");
     assert_eq!(values(&report, "missed writes"), [500.0]);
-    assert!(values(&report, "rate kept")[0] > 0.0);
+    assert!(values(&report, "write rate during catch-up")[0] > 0.0);
 }
 
 #[tokio::test]
