@@ -60,7 +60,7 @@ impl FromStr for Template {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let mut words = split(text)?;
+        let mut words = shell_words::split(text).map_err(|error| error.to_string())?;
         let env_count = words.iter().take_while(|word| parse_env_var(word).is_some()).count();
         let env = words.drain(..env_count).filter_map(|word| parse_env_var(&word)).collect();
 
@@ -135,36 +135,6 @@ impl MemberConfig {
     }
 }
 
-/// Splits a text into words as a shell does, with support for whitespace, quotes and backslashes
-/// only. `shell_words::split` would change the meaning of existing command lines: it takes `#` for
-/// a comment, and keeps most backslashes inside double quotes.
-fn split(text: &str) -> Result<Vec<String>, String> {
-    let mut words = Vec::new();
-    let mut word = None::<String>;
-    let mut quote = None;
-    let mut characters = text.chars();
-
-    while let Some(character) = characters.next() {
-        match (quote, character) {
-            (Some(open), _) if character == open => quote = None,
-            (None, '\'' | '"') => {
-                quote = Some(character);
-                // Start a word now, so that empty quotes yield an empty argument.
-                word.get_or_insert_default();
-            }
-            (None, _) if character.is_whitespace() => words.extend(word.take()),
-            (None | Some('"'), '\\') => {
-                let escaped = characters.next().ok_or("the command line ends with a backslash")?;
-                word.get_or_insert_default().push(escaped);
-            }
-            _ => word.get_or_insert_default().push(character),
-        }
-    }
-
-    words.extend(word);
-    if quote.is_some() { Err("missing closing quote".to_owned()) } else { Ok(words) }
-}
-
 /// Splits a `NAME=value` word. Returns `None` unless `NAME` is a valid variable name.
 fn parse_env_var(word: &str) -> Option<(String, String)> {
     let (name, value) = word.split_once('=')?;
@@ -204,23 +174,6 @@ mod tests {
     }
 
     #[test]
-    fn words_are_split_as_a_shell_would() {
-        let cases = [
-            ("a  b", vec!["a", "b"]),
-            ("a 'b c' \"d e\"", vec!["a", "b c", "d e"]),
-            (r#"a\ b "c\"d" 'e\f'"#, vec!["a b", "c\"d", r"e\f"]),
-            ("a '' b", vec!["a", "", "b"]),
-            ("x'y'z", vec!["xyz"]),
-            (" \n ", vec![]),
-        ];
-
-        for (text, words) in cases {
-            assert_eq!(split(text).unwrap(), words, "{text}");
-        }
-        assert!(split("a 'b").is_err() && split("a \\").is_err());
-    }
-
-    #[test]
     fn fill_substitutes_the_member_values() {
         let text = "GOMAXPROCS=1 /usr/bin/etcd --data-dir {dir}/x --listen-client-urls={client} --initial-cluster {cluster} m{i}";
         let template: Template = text.parse().unwrap();
@@ -242,10 +195,10 @@ mod tests {
     }
 
     #[test]
-    fn unknown_placeholders_and_empty_commands_are_refused() {
+    fn unknown_placeholders_and_incomplete_commands_are_refused() {
         assert!("etcd {data}".parse::<Template>().is_err_and(|text| text.contains("{data}")));
         assert!("etcd --json '{\"a\": 1}'".parse::<Template>().is_ok());
-        for text in ["", "  ", "A=1"] {
+        for text in ["", "  ", "A=1", "etcd 'a"] {
             assert!(text.parse::<Template>().is_err(), "{text}");
         }
     }
