@@ -97,9 +97,7 @@ cluster *flags:
 # Measures the server against an etcd, in turn; docs/performance.md says how to read the output.
 bench etcd="etcd" *flags:
     cargo build --release --package tenured --package tenure-bench
-    target/release/tenure-bench compare --rounds 5 --duration 1500ms \
-        --a '{{ etcd }} --data-dir {dir} --listen-client-urls {client} --advertise-client-urls {client} --listen-peer-urls {peer} --initial-advertise-peer-urls {peer} --name {name} --initial-cluster {cluster}' \
-        --b 'target/release/tenured --data-dir {dir} --listen-client-urls {client} --advertise-client-urls {client} --listen-peer-urls {peer} --initial-advertise-peer-urls {peer} --name {name} --initial-cluster {cluster}' \
+    target/release/tenure-bench compare --a '{{ etcd }}' --b target/release/tenured --rounds 5 --duration 1500ms \
         {{ flags }}
 
 # Uses three members for an hour, and fails if their costs keep rising; see bench/README.md.

@@ -32,7 +32,7 @@ use self::holder::Holder;
 use self::ledger::Ledger;
 use self::sampler::Sampler;
 use crate::cluster::{Cluster, ClusterOptions, warn_if_tmpfs};
-use crate::command::Template;
+use crate::command::Command;
 use crate::duration::duration;
 use crate::failure::Failure;
 use crate::outcome::MIB;
@@ -41,7 +41,7 @@ use crate::report::{print, print_stderr};
 use crate::stop::Stop;
 
 const MEMBERS: usize = 3;
-const SERVER_FLAGS: [&str; 3] = ["--runtime-threads=3", "--enable-v2=true", "--listen-dns={dns}"];
+const SERVER_FLAGS: [&str; 2] = ["--runtime-threads=3", "--enable-v2=true"];
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 const TICK: Duration = Duration::from_millis(500);
 /// Share of `--write` that must have been written by the end.
@@ -51,7 +51,7 @@ const WRITTEN_SHARE_MIN: f64 = 0.95;
 pub(crate) struct Age {
     /// Command line of the server; flags for its addresses, directory, threads, v2 and DNS are added
     #[arg(long, default_value = "tenured")]
-    server: Template,
+    server: Command,
 
     /// Path of `tenure`, which holds a lock during the whole run
     #[arg(long, default_value = "tenure")]
@@ -95,9 +95,15 @@ impl Age {
     pub(crate) async fn run(&self, stop: Stop) -> Result<Option<String>, Failure> {
         let dir = self.dir.clone().unwrap_or_else(std::env::temp_dir);
         warn_if_tmpfs(&dir);
-        let options = ClusterOptions { members: MEMBERS, dir, ready_timeout: READY_TIMEOUT, tls: None, stop };
-        let template = self.server.with_default_flags().with_flags(&SERVER_FLAGS);
-        let mut cluster = Cluster::start(&template, &options).await?;
+        let options = ClusterOptions {
+            members: MEMBERS,
+            dir,
+            ready_timeout: READY_TIMEOUT,
+            tls: None,
+            serves_dns: true,
+            stop,
+        };
+        let mut cluster = Cluster::start(&self.server.with_arguments(SERVER_FLAGS), &options).await?;
         let mut holder = Holder::start(&self.cli, &mut cluster).await?;
         let targets = client::targets(&cluster).await?;
 

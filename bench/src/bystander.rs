@@ -14,7 +14,7 @@ use clap::{Args, ValueEnum};
 use self::job::Job;
 use self::measurement::{Settings, measure};
 use crate::cluster::{Cluster, ClusterOptions, warn_if_tmpfs};
-use crate::command::Template;
+use crate::command::Command;
 use crate::comparison::Comparison;
 use crate::failure::Failure;
 use crate::report::{print_stderr, summary};
@@ -52,13 +52,20 @@ impl Bystander {
     /// Runs all jobs, ending early if `stop` is set. Returns the results so far, and an error
     /// message if the command should exit with a non-zero code.
     pub(crate) async fn run(&self, stop: Stop) -> Result<(Comparison, Option<String>), Failure> {
-        if self.sides.templates().any(Template::is_tls) {
+        if self.sides.servers().any(Command::is_tls) {
             return Err(Failure::setup("bystander does not support TLS; remove --cert-file"));
         }
 
         let dir = self.dir.clone().unwrap_or_else(std::env::temp_dir);
         warn_if_tmpfs(&dir);
-        let options = ClusterOptions { members: 1, dir, ready_timeout: READY_TIMEOUT, tls: None, stop };
+        let options = ClusterOptions {
+            members: 1,
+            dir,
+            ready_timeout: READY_TIMEOUT,
+            tls: None,
+            serves_dns: false,
+            stop,
+        };
 
         let mut comparison = self.sides.comparison();
         let problem = tokio::select! {
@@ -76,16 +83,16 @@ impl Bystander {
         comparison: &mut Comparison,
     ) -> Result<Option<String>, String> {
         let jobs = if self.jobs.is_empty() { Job::value_variants() } else { &self.jobs };
-        let templates: Vec<_> = self.sides.templates().map(Template::with_default_flags).collect();
+        let servers: Vec<_> = self.sides.servers().collect();
         let mut problem = None;
 
         for round in 0..self.rounds {
             for &job in jobs {
-                let mut metrics_by_side = vec![Vec::new(); templates.len()];
+                let mut metrics_by_side = vec![Vec::new(); servers.len()];
                 for index in self.sides.order(round) {
                     let label = format!("{} on {}", job.name(), comparison.name(index));
                     let labelled = |failure: Failure| format!("{label}: {failure}");
-                    let cluster = Cluster::start(&templates[index], options).await.map_err(labelled)?;
+                    let cluster = Cluster::start(servers[index], options).await.map_err(labelled)?;
                     let measurement = measure(job, &cluster, &self.settings).await.map_err(labelled)?;
 
                     if !self.quiet {

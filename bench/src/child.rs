@@ -45,7 +45,6 @@ impl Process {
         let mut running = RUNNING.lock();
         let child = std::process::Command::new(&command.program)
             .args(&command.arguments)
-            .envs(command.env.iter().cloned())
             .stdin(Stdio::null())
             .stdout(stdout)
             .stderr(stderr)
@@ -132,7 +131,7 @@ mod tests {
     use super::*;
 
     fn sleeper(log: &Path) -> Process {
-        let command = Command { env: Vec::new(), program: "sleep".into(), arguments: vec!["600".into()] };
+        let command = Command { program: "sleep".into(), arguments: vec!["600".into()] };
         Process::start(&command, log).unwrap()
     }
 
@@ -168,7 +167,7 @@ mod tests {
 
     #[test]
     fn start_error_names_the_missing_program() {
-        let command = Command { env: Vec::new(), program: "/no/such/server".into(), arguments: Vec::new() };
+        let command = Command { program: "/no/such/server".into(), arguments: Vec::new() };
         let failure = Process::start(&command, Path::new("/dev/null")).unwrap_err();
         assert!(failure.message.contains("/no/such/server"), "{failure}");
     }

@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::access::Access;
 use crate::child::Process;
-use crate::command::{Command, MemberConfig, Template};
+use crate::command::Command;
 use crate::failure::Failure;
 use crate::grpc::Endpoint;
 use crate::report::print_stderr;
@@ -37,6 +37,7 @@ pub(crate) struct ClusterOptions {
     pub(crate) ready_timeout: Duration,
     /// Settings for servers with TLS.
     pub(crate) tls: Option<Arc<ClientConfig>>,
+    pub(crate) serves_dns: bool,
     pub(crate) stop: Stop,
 }
 
@@ -57,12 +58,38 @@ struct Member {
     log: PathBuf,
 }
 
+/// The name, directory and addresses of one member.
+pub(crate) struct MemberConfig {
+    name: String,
+    pub(crate) dir: String,
+    client: String,
+    peer: String,
+    pub(crate) dns: String,
+    /// All members as `name=peer,name=peer`.
+    cluster: String,
+}
+
+impl MemberConfig {
+    /// Returns the flags that etcd and Tenure share.
+    fn flags(&self) -> [String; 7] {
+        [
+            format!("--name={}", self.name),
+            format!("--data-dir={}", self.dir),
+            format!("--listen-client-urls={}", self.client),
+            format!("--advertise-client-urls={}", self.client),
+            format!("--listen-peer-urls={}", self.peer),
+            format!("--initial-advertise-peer-urls={}", self.peer),
+            format!("--initial-cluster={}", self.cluster),
+        ]
+    }
+}
+
 impl Cluster {
     /// Starts the members and waits until each of them knows a leader and serves reads.
-    pub(crate) async fn start(template: &Template, options: &ClusterOptions) -> Result<Self, Failure> {
+    pub(crate) async fn start(server: &Command, options: &ClusterOptions) -> Result<Self, Failure> {
         let mut attempt = 1;
         loop {
-            match Self::start_once(template, options).await {
+            match Self::start_once(server, options).await {
                 // Another process took one of the ports. The next attempt chooses new ones.
                 Err(failure) if attempt < START_ATTEMPTS && failure.message.contains("in use") => {
                     attempt += 1
@@ -74,15 +101,16 @@ impl Cluster {
 
     /// Starts the members on free ports and with empty data directories, and waits until they are
     /// ready.
-    async fn start_once(template: &Template, options: &ClusterOptions) -> Result<Self, Failure> {
+    async fn start_once(server: &Command, options: &ClusterOptions) -> Result<Self, Failure> {
         let scratch = ScratchDir::new(&options.dir)?;
         let mut members = Vec::with_capacity(options.members);
         let access = Arc::new(Access::new(options.tls.clone(), None));
-        let client_scheme = if template.is_tls() { "https" } else { "http" };
+        let client_scheme = if server.is_tls() { "https" } else { "http" };
 
         for config in member_configs(options.members, &scratch.path, client_scheme)? {
             let endpoint = config.client.parse::<Endpoint>().map_err(Failure::setup)?.with_access(&access);
-            let command = template.fill(&config);
+            let dns_flag = options.serves_dns.then(|| format!("--listen-dns={}", config.dns));
+            let command = server.with_arguments(config.flags().into_iter().chain(dns_flag));
             let log = scratch.path.join(format!("{}.log", config.name));
             let process = Process::start(&command, &log)?;
             members.push(Member { process, config, command, endpoint, log });
@@ -231,7 +259,6 @@ fn member_configs(count: usize, scratch: &Path, client_scheme: &str) -> Result<V
         peer: peer_url(&peer_ports[number]),
         dns: format!("127.0.0.1:{}", dns_ports[number]),
         name: name(number),
-        number,
         cluster: initial_cluster.clone(),
     };
     Ok((0..count).map(config).collect())
@@ -292,7 +319,7 @@ mod tests {
         assert_eq!(ports.len(), 6);
         let cluster: Vec<_> = three.iter().map(|config| format!("{}={}", config.name, config.peer)).collect();
         assert!(three.iter().all(|config| config.cluster == cluster.join(",")));
-        assert_eq!((three[2].name.as_str(), three[2].number), ("m2", 2));
+        assert_eq!(three[2].name, "m2");
     }
 
     #[test]

@@ -24,18 +24,12 @@ use crate::sides::SideFlags;
 use crate::stop::Stop;
 
 const EXAMPLES: &str = "\
-Placeholders: {dir} data directory, {client} client URL, {peer} peer URL, {name} member name, {i} member number,
-{cluster} all members as name=peer,name=peer. Leading NAME=value words are environment variables; there is no shell.
-A command without placeholders gets etcd's flags for them.
+Each server's command gets etcd's flags for its name, data directory and URLs. There is no shell.
 A server whose command has --cert-file is measured over TLS, which requires --cacert. `tenure secure --hosts 127.0.0.1` generates the files.
 
-Example:
-  tenure-bench compare --workloads failover,catch-up --members 3 --rounds 3 --a '...' --b '...'
-  tenure-bench compare --workloads put,range,txn --clients 64,256 --rounds 4 --duration 5s \\
-    --a 'etcd --data-dir {dir} --listen-client-urls {client} --advertise-client-urls {client} --listen-peer-urls {peer}
-         --initial-advertise-peer-urls {peer} --name {name} --initial-cluster {cluster}' \\
-    --b 'tenured --data-dir {dir} --listen-client-urls {client} --advertise-client-urls {client} --listen-peer-urls {peer}
-         --initial-advertise-peer-urls {peer} --name {name} --initial-cluster {cluster}'";
+Examples:
+  tenure-bench compare --a etcd --b tenured --workloads put,range,txn --clients 64,256
+  tenure-bench compare --a etcd --b 'tenured --runtime-threads 2' --workloads failover,catch-up --members 3";
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
@@ -136,8 +130,8 @@ impl Compare {
         let options = self.plan.cluster_options(self.tls.read().map_err(Failure::setup)?, stop);
 
         let mut clusters = Vec::new();
-        for (number, template) in self.sides.templates().enumerate() {
-            let mut cluster = Cluster::start(&template.with_default_flags(), &options).await?;
+        for (number, server) in self.sides.servers().enumerate() {
+            let mut cluster = Cluster::start(server, &options).await?;
             if self.auth.is_some_and(|sides| sides.includes(number)) {
                 cluster.enable_auth().await?;
             }
@@ -228,7 +222,7 @@ mod tests {
     use clap::Parser;
 
     fn compare(extra_args: &[&str]) -> Box<Compare> {
-        let base = ["tenure-bench", "compare", "--a", "etcd --data-dir {dir}", "--b", "/x/tenured {client}"];
+        let base = ["tenure-bench", "compare", "--a", "etcd", "--b", "/x/tenured"];
         match Command::try_parse_from(base.iter().chain(extra_args)).unwrap() {
             Command::Compare(compare) => compare,
             _ => panic!("expected the compare subcommand"),

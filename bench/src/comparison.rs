@@ -134,7 +134,6 @@ impl Comparison {
     pub(crate) fn text(&self) -> String {
         let mut text = String::new();
         for (letter, (name, command)) in ["A", "B"].iter().zip(self.names.iter().zip(&self.commands)) {
-            let command = command.split_whitespace().collect::<Vec<_>>().join(" ");
             writeln!(text, "{letter} = {name}: `{command}`").expect("writing to a string succeeds");
         }
         format!("{text}\n{}", self.table().text())
@@ -269,7 +268,7 @@ mod tests {
     fn compared(rounds: &[(u64, u64)]) -> Comparison {
         let mut comparison = Comparison::new(
             vec!["etcd".into(), "tenured".into()],
-            vec!["etcd  {dir}".into(), "tenured {dir}".into()],
+            vec!["etcd -x".into(), "tenured -y".into()],
         );
         for (a, b) in rounds {
             comparison.add(64, &[outcome(*a), outcome(*b)]);
@@ -321,7 +320,7 @@ mod tests {
 
     #[test]
     fn single_side_is_rendered_without_ratios() {
-        let mut single = Comparison::new(vec!["etcd".into()], vec!["etcd {dir}".into()]);
+        let mut single = Comparison::new(vec!["etcd".into()], vec!["etcd -x".into()]);
         single.add(64, &[outcome(100)]);
         single.add(64, &[outcome(300)]);
 
@@ -355,7 +354,7 @@ mod tests {
         let comparison = compared(&[(100, 200)]);
 
         let text = comparison.text();
-        assert!(text.starts_with("A = etcd: `etcd {dir}`\nB = tenured: `tenured {dir}`\n"), "{text}");
+        assert!(text.starts_with("A = etcd: `etcd -x`\nB = tenured: `tenured -y`\n"), "{text}");
         let line = text.lines().find(|line| line.contains("throughput")).unwrap();
         assert_eq!(
             line.split_whitespace().collect::<Vec<_>>(),

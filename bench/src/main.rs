@@ -12,7 +12,7 @@
 //! outcome       results of one workload              catch_up     a follower misses many writes and returns
 //! bystander/    heavy jobs and other clients         cluster      the servers of one side
 //! sides         flags for servers A and B            status       leader, and end of the log
-//! age/          costs of an old cluster              command      a server's command line and its placeholders
+//! age/          costs of an old cluster              command      a server's command line
 //! history       writes and compacts history          child        child processes, and their guaranteed end
 //! report table  output formats                       access       TLS and the login
 //!                                                    users        authentication of the servers of a comparison

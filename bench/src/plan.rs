@@ -111,6 +111,7 @@ impl Plan {
             dir: self.dir(),
             ready_timeout: READY_TIMEOUT,
             tls,
+            serves_dns: false,
             stop: stop.clone(),
         }
     }

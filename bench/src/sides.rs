@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use crate::command::Template;
+use crate::command::Command;
 use crate::comparison::Comparison;
 use crate::report;
 
@@ -10,11 +10,11 @@ use crate::report;
 pub(crate) struct SideFlags {
     /// Command line of server A, the baseline
     #[arg(long)]
-    a: Template,
+    a: Command,
 
     /// Command line of server B; if omitted, only server A is measured
     #[arg(long)]
-    b: Option<Template>,
+    b: Option<Command>,
 
     /// Print one JSON object with the numbers of every round
     #[arg(long)]
@@ -22,14 +22,14 @@ pub(crate) struct SideFlags {
 }
 
 impl SideFlags {
-    pub(crate) fn templates(&self) -> impl Iterator<Item = &Template> {
+    pub(crate) fn servers(&self) -> impl Iterator<Item = &Command> {
         std::iter::once(&self.a).chain(&self.b)
     }
 
     /// Returns an empty comparison of these servers.
     pub(crate) fn comparison(&self) -> Comparison {
-        let names = self.templates().map(Template::program_name);
-        Comparison::new(names.collect(), self.templates().map(Template::to_string).collect())
+        let names = self.servers().map(Command::program_name);
+        Comparison::new(names.collect(), self.servers().map(Command::to_string).collect())
     }
 
     /// Prints the results, even if partial, and returns the reason why the comparison failed.
@@ -40,7 +40,7 @@ impl SideFlags {
 
     /// Returns the indexes of the sides in the order in which a round measures them.
     pub(crate) fn order(&self, round: u32) -> Vec<usize> {
-        let mut order: Vec<_> = (0..self.templates().count()).collect();
+        let mut order: Vec<_> = (0..self.servers().count()).collect();
         // Alternating the order cancels out any advantage of running first.
         if !round.is_multiple_of(2) {
             order.reverse();

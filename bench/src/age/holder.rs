@@ -27,11 +27,21 @@ impl Holder {
     pub(super) async fn start(cli: &str, cluster: &mut Cluster) -> Result<Self, Failure> {
         let endpoints: Vec<_> = cluster.endpoints().iter().map(ToString::to_string).collect();
         let command = Command {
-            env: vec![("TENURE_ENDPOINTS".to_owned(), endpoints.join(","))],
             program: cli.to_owned(),
-            arguments: ["lock", LOCK, "--once-per", "24h", "--", "sh", "-c", SCRIPT]
-                .map(str::to_owned)
-                .into(),
+            arguments: [
+                "lock",
+                LOCK,
+                "--endpoints",
+                &endpoints.join(","),
+                "--once-per",
+                "24h",
+                "--",
+                "sh",
+                "-c",
+                SCRIPT,
+            ]
+            .map(str::to_owned)
+            .into(),
         };
         let log = cluster.dir().join("holder.log");
         let mut process = Process::start(&command, &log)?;

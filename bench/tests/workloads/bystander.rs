@@ -47,7 +47,7 @@ async fn compared_servers_alternate_and_ratio_is_reported() {
 
 #[tokio::test]
 async fn run_fails_on_lost_lease() {
-    let server = format!("{SERVE_UNSTABLE}=1 {}", server_command());
+    let server = format!("env {SERVE_UNSTABLE}=1 {}", server_command());
     let (code, report, stderr) = run("--jobs large-values", &[&server]).await;
 
     assert_eq!(code, 1, "{stderr}");
@@ -68,7 +68,7 @@ async fn rejected_job_fails_without_reporting_a_duration() {
 #[tokio::test]
 async fn unoptimised_server_causes_one_warning() {
     for (line, warnings) in [("unoptimised build", 1), ("ready", 0)] {
-        let server = format!(r#"sh -c 'echo {line}; exec env "$@"' sh {}"#, server_command());
+        let server = format!(r#"sh -c 'echo {line}; exec "$@"' sh {}"#, server_command());
         let (code, _, stderr) = run("--jobs large-values --rounds 2", &[&server]).await;
         assert_eq!((code, stderr.matches("is an unoptimised build").count()), (0, warnings), "{stderr}");
     }

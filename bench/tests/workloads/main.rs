@@ -15,8 +15,6 @@ use server::{Faults, Server};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::process::Command;
 
-const SERVE_AT: &str = "TENURE_BENCH_TEST_SERVE_AT";
-const SERVE_AS: &str = "TENURE_BENCH_TEST_SERVE_AS";
 const SERVE_UNSTABLE: &str = "TENURE_BENCH_TEST_SERVE_UNSTABLE";
 
 fn bench(arguments: &str, address: &str) -> Command {
@@ -157,11 +155,16 @@ async fn connection_error_names_the_endpoint() {
     assert!(stderr.contains(&format!("connect to {address}")), "{stderr}");
 }
 
+/// Returns the value of one of the flags that the benchmark gives to a server.
+fn server_flag(name: &str) -> Option<String> {
+    std::env::args().find_map(|argument| Some(argument.strip_prefix(name)?.to_owned()))
+}
+
 /// Serves as one side of a comparison until the process is killed.
-async fn serve(url: &str) {
-    let listener = TcpListener::bind(url.strip_prefix("http://").unwrap()).await.unwrap();
+async fn serve(address: &str) {
+    let listener = TcpListener::bind(address).await.unwrap();
     let server = Server::default();
-    server.state().member = std::env::var(SERVE_AS).unwrap().parse().unwrap();
+    server.state().member = server_flag("--name=m").map_or(0, |number| number.parse().unwrap());
     if std::env::var_os(SERVE_UNSTABLE).is_some() {
         server.state().faults = Faults { forget_leases: true, ..Faults::default() };
     }
@@ -171,15 +174,16 @@ async fn serve(url: &str) {
 fn server_command() -> String {
     let program = std::env::current_exe().unwrap();
     let test = "compare_measures_both_sides_in_every_round";
-    format!("{SERVE_AT}={{client}} {SERVE_AS}={{i}} '{}' --exact {test} --include-ignored", program.display())
+    // After `--`, the server's flags are taken for further names of tests.
+    format!("'{}' --exact {test} --include-ignored --", program.display())
 }
 
 #[tokio::test]
 #[ignore = "takes too long for the default run"]
 async fn compare_measures_both_sides_in_every_round() {
     // The servers are child processes that run this test again.
-    if let Ok(url) = std::env::var(SERVE_AT) {
-        return serve(&url).await;
+    if let Some(address) = server_flag("--listen-client-urls=http://") {
+        return serve(&address).await;
     }
 
     let mut compare =
