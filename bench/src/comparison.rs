@@ -9,13 +9,11 @@ use std::fmt::Write as _;
 use serde::Serialize;
 
 use crate::outcome::{Better, Metric, Outcome};
-use crate::table::{Table, format_number};
+use crate::table::{format_number, table};
 
 /// Minimum number of rounds for naming a better side. With fewer, one side is too often better in
 /// all of them by chance.
 const ROUNDS_TO_WIN: usize = 3;
-/// Number of left-aligned columns: workload, clients and metric.
-const LABEL_COLUMNS: usize = 3;
 
 #[derive(Serialize)]
 pub(crate) struct Comparison {
@@ -136,14 +134,14 @@ impl Comparison {
         for (letter, (name, command)) in ["A", "B"].iter().zip(self.names.iter().zip(&self.commands)) {
             writeln!(text, "{letter} = {name}: `{command}`").expect("writing to a string succeeds");
         }
-        format!("{text}\n{}", self.table().text())
+        format!("{text}\n{}", self.table())
     }
 
     /// Builds the table of medians and ratios. With only one side, there are no ratios.
-    fn table(&self) -> Table {
+    fn table(&self) -> String {
         let [a, b] = &self.names[..] else { return self.single_side_table() };
         let headers = ["workload", "clients", "metric", a, b, "B/A", "spread", "better", "rounds"];
-        let mut table = Table::new(LABEL_COLUMNS, &headers);
+        let mut rows = Vec::new();
 
         for row in self.rows.iter().filter(|row| row.is_informative()) {
             let ratios = row.ratios();
@@ -151,7 +149,7 @@ impl Comparison {
                 (Some(min), Some(max)) => format!("{min:.2}-{max:.2}"),
                 _ => String::new(),
             };
-            table.row(vec![
+            rows.push(vec![
                 row.workload.clone(),
                 row.clients.to_string(),
                 row.label(),
@@ -163,19 +161,19 @@ impl Comparison {
                 row.a.len().to_string(),
             ]);
         }
-        table
+        table(&headers, &rows)
     }
 
     /// Builds the table of the only side: the median of each metric and its range over the rounds.
-    fn single_side_table(&self) -> Table {
+    fn single_side_table(&self) -> String {
         let name = self.names.first().map(String::as_str).unwrap_or_default();
         let headers = ["workload", "clients", "metric", name, "spread", "rounds"];
-        let mut table = Table::new(LABEL_COLUMNS, &headers);
+        let mut rows = Vec::new();
 
         for row in &self.rows {
             let min = row.a.iter().copied().reduce(f64::min).unwrap_or_default();
             let max = row.a.iter().copied().reduce(f64::max).unwrap_or_default();
-            table.row(vec![
+            rows.push(vec![
                 row.workload.clone(),
                 row.clients.to_string(),
                 row.label(),
@@ -188,7 +186,7 @@ impl Comparison {
                 row.a.len().to_string(),
             ]);
         }
-        table
+        table(&headers, &rows)
     }
 
     /// Serializes the values of all rounds, and adds the medians and ratios to each row.

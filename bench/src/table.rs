@@ -1,45 +1,16 @@
 //! Text tables for a terminal. Numbers have three or four digits, which is enough to compare them.
 
-/// A table whose first `left` columns contain words and are left-aligned. The others contain
-/// numbers and are right-aligned.
-pub(crate) struct Table {
-    left: usize,
-    rows: Vec<Vec<String>>,
-}
+use std::io::Write as _;
 
-impl Table {
-    pub(crate) fn new(left: usize, headers: &[&str]) -> Self {
-        Self { left, rows: vec![headers.iter().map(ToString::to_string).collect()] }
-    }
+use tabwriter::TabWriter;
 
-    pub(crate) fn row(&mut self, cells: Vec<String>) {
-        self.rows.push(cells);
+/// Returns the rows below the headers, with two spaces between columns.
+pub(crate) fn table(headers: &[&str], rows: &[Vec<String>]) -> String {
+    let mut writer = TabWriter::new(Vec::new());
+    for line in std::iter::once(headers.join("\t")).chain(rows.iter().map(|row| row.join("\t"))) {
+        writeln!(writer, "{line}").expect("writing to memory succeeds");
     }
-
-    /// Returns the table with two spaces between columns.
-    pub(crate) fn text(&self) -> String {
-        let widths = self.widths();
-        let format_row =
-            |row: &Vec<String>| format!("{}\n", self.pad_row(row, &widths).join("  ").trim_end());
-        self.rows.iter().map(format_row).collect()
-    }
-
-    /// Returns the width of each column's longest cell, in characters.
-    fn widths(&self) -> Vec<usize> {
-        let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
-        let width = |index: usize| {
-            self.rows.iter().filter_map(|row| row.get(index)).map(|cell| cell.chars().count()).max()
-        };
-        (0..columns).map(|index| width(index).unwrap_or(0)).collect()
-    }
-
-    fn pad_row(&self, row: &[String], widths: &[usize]) -> Vec<String> {
-        row.iter().enumerate().map(|(column, cell)| self.pad(column, cell, widths[column])).collect()
-    }
-
-    fn pad(&self, column: usize, cell: &str, width: usize) -> String {
-        if column < self.left { format!("{cell:<width$}") } else { format!("{cell:>width$}") }
-    }
+    String::from_utf8_lossy(&writer.into_inner().expect("writing to memory succeeds")).into_owned()
 }
 
 /// Formats a number for display, with thousands separators. Only values below 100 get decimals.
@@ -70,16 +41,11 @@ fn group_thousands(value: i64) -> String {
 mod tests {
     use super::*;
 
-    fn sample() -> Table {
-        let mut table = Table::new(1, &["name", "µs"]);
-        table.row(vec!["put".into(), "1,234".into()]);
-        table.row(vec!["serializable".into(), "7".into()]);
-        table
-    }
-
     #[test]
-    fn text_is_left_aligned_and_numbers_right_aligned() {
-        assert_eq!(sample().text(), "name             µs\nput           1,234\nserializable      7\n");
+    fn columns_are_aligned_past_empty_cells() {
+        let rows = [["put", "", "1,234"], ["keepalive", "64", "7"]].map(|row| row.map(str::to_owned).into());
+        let expected = "name       µs  rate\nput            1,234\nkeepalive  64  7\n";
+        assert_eq!(table(&["name", "µs", "rate"], &rows), expected);
     }
 
     #[test]

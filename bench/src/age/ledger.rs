@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::failure::Failure;
 use crate::report::print_stderr;
-use crate::table::{Table, format_number};
+use crate::table::{format_number, table};
 
 /// Share of an activity's rounds that may fail in calm periods.
 const ERROR_SHARE_MAX: f64 = 0.01;
@@ -137,7 +137,7 @@ impl Ledger {
     pub(super) fn report(&self) -> (String, Vec<String>) {
         let mut state = self.state();
         let headers = ["activity", "rounds", "errors", "in disturbances", "p50 ms: 1st third", "2nd", "3rd"];
-        let mut table = Table::new(1, &headers);
+        let mut rows = Vec::new();
         let mut problems = Vec::new();
 
         for (name, rounds) in &mut state.activities {
@@ -150,7 +150,7 @@ impl Ledger {
                 row.push(median.map_or("-".to_owned(), |time| format_number(time.as_secs_f64() * 1000.0)));
             }
 
-            table.row(row);
+            rows.push(row);
             problems.extend(rounds.problem().map(|problem| format!("{name}: {problem}")));
         }
 
@@ -158,7 +158,7 @@ impl Ledger {
         if state.longest_renewal > self.renewal_limit {
             problems.push(format!("{renewal}, above the limit of {:?}", self.renewal_limit));
         }
-        (format!("{}\n{renewal}\n", table.text()), problems)
+        (format!("{}\n{renewal}\n", table(&headers, &rows)), problems)
     }
 }
 

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::table::{Table, format_number};
+use crate::table::{format_number, table};
 
 /// A measured quantity. Its tolerance is `share` of its value in the middle third, plus `slack`.
 #[derive(Clone, Copy)]
@@ -74,7 +74,8 @@ impl Trends {
 
     /// Returns a table of all costs, and a message for each that is not level.
     pub(super) fn report(&self, run: Duration) -> (String, Vec<String>) {
-        let mut table = Table::new(2, &["median per sixth", "verdict", "1", "2", "3", "4", "5", "6"]);
+        let headers = ["median per sixth", "verdict", "1", "2", "3", "4", "5", "6"];
+        let mut rows = Vec::new();
         let mut problems = Vec::new();
 
         for (name, series) in &self.0 {
@@ -88,9 +89,9 @@ impl Trends {
             let median = |sixth| series.quartile(run, sixth, 2).map_or("-".to_owned(), format_number);
             let mut row = vec![name.clone(), problem.unwrap_or("level").to_owned()];
             row.extend((1..=6).map(median));
-            table.row(row);
+            rows.push(row);
         }
-        (table.text(), problems)
+        (table(&headers, &rows), problems)
     }
 }
 
