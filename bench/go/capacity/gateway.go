@@ -1,6 +1,6 @@
-// A client of the JSON gateway that fails over as Patroni does. It uses plain connections, because
-// http.Client needs two more goroutines for each, and cannot give each of thousands of clients its own
-// connection cheaply.
+// A client of the JSON gateway that fails over as Patroni does. It uses plain connections, because with
+// http.Client the scenario "patroni" takes 1.6 times the CPU time and over twice the memory in this
+// process, which shares its cores with the members.
 
 package main
 
