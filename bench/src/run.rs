@@ -10,13 +10,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until};
 
 use crate::failure::Failure;
 use crate::progress::{Bar, Progress};
 use crate::stop::Stop;
-use crate::tally::{Counts, Tally};
+use crate::tally::Counts;
 use crate::usage::{Meter, Usage};
 
 /// Time to wait for responses after the end of a run. Later ones count as unanswered.
@@ -44,7 +45,7 @@ pub(crate) struct Run {
     deadline: Instant,
     next_number: AtomicU64,
     ended: AtomicBool,
-    tally: Tally,
+    counts: Mutex<Counts>,
     bar: Bar,
     stop: Stop,
     server_pids: Vec<u32>,
@@ -71,12 +72,10 @@ pub(crate) struct Measured {
 }
 
 impl Run {
-    /// Starts a timed run with `callers` concurrent callers. `server_pids` are the processes whose
-    /// CPU time and memory are measured.
+    /// Starts a timed run. `server_pids` are the processes whose CPU time and memory are measured.
     pub(crate) fn begin(
         label: &'static str,
         limit: Limit,
-        callers: usize,
         progress: Progress,
         stop: Stop,
         server_pids: Vec<u32>,
@@ -90,7 +89,7 @@ impl Run {
             deadline: measured_from + limit.duration,
             next_number: AtomicU64::new(0),
             ended: AtomicBool::new(false),
-            tally: Tally::new(callers),
+            counts: Mutex::default(),
             bar: progress.start(label, limit.total, limit.warmup + limit.duration),
             stop,
             server_pids,
@@ -101,21 +100,21 @@ impl Run {
     /// Spawns a task for each caller, which sends requests until the run is over.
     pub(crate) fn spawn<C: Caller>(self: &Arc<Self>, callers: Vec<C>) -> JoinSet<()> {
         let mut tasks = JoinSet::new();
-        for (caller_id, caller) in callers.into_iter().enumerate() {
-            tasks.spawn(self.clone().run_caller(caller_id, caller));
+        for caller in callers {
+            tasks.spawn(self.clone().run_caller(caller));
         }
         tasks
     }
 
     /// Sends one request per ticket, until the run is over or the caller's connection is lost.
     /// Records the latency or the failure of each request.
-    async fn run_caller<C: Caller>(self: Arc<Self>, caller_id: usize, mut caller: C) {
+    async fn run_caller<C: Caller>(self: Arc<Self>, mut caller: C) {
         while let Some(ticket) = self.next_ticket() {
             self.wait_until_due(ticket).await;
             match caller.step(ticket).await {
-                Ok(kind) => self.record(caller_id, kind, ticket.due),
+                Ok(kind) => self.record(kind, ticket.due),
                 Err(failure) => {
-                    self.record_failure(caller_id, &failure);
+                    self.record_failure(&failure);
                     if failure.is_disconnected() {
                         return;
                     }
@@ -162,16 +161,16 @@ impl Run {
 
     /// Counts a response to a request that was due at `since`. Requests of the warm-up are not
     /// counted.
-    pub(crate) fn record(&self, caller_id: usize, kind: &'static str, since: Instant) {
+    pub(crate) fn record(&self, kind: &'static str, since: Instant) {
         self.bar.add(1);
         if since >= self.measured_from {
-            self.tally.record(caller_id, kind, since.elapsed());
+            self.counts.lock().record(kind, since.elapsed());
         }
     }
 
     /// Counts a failure, even during the warm-up.
-    pub(crate) fn record_failure(&self, caller_id: usize, failure: &Failure) {
-        self.tally.record_failure(caller_id, failure);
+    pub(crate) fn record_failure(&self, failure: &Failure) {
+        self.counts.lock().errors.add(failure, 1);
     }
 
     /// Waits for the tasks and then for `tail`, and returns the measurements. Tasks that are still
@@ -193,7 +192,7 @@ impl Run {
         let meter = Meter::begin(self.measured_from, &self.server_pids)?;
         self.join(tasks).await;
         tail.await;
-        Ok(Measured { usage: meter.end()?, counts: self.tally.take() })
+        Ok(Measured { usage: meter.end()?, counts: std::mem::take(&mut *self.counts.lock()) })
     }
 
     /// Waits for the tasks until [`GRACE`] after the end of the run, then aborts the rest and
@@ -222,8 +221,8 @@ impl Run {
 
         // Only the total is reported, so it does not matter to which caller a failure is charged.
         let failure = Failure::timed_out(format!("no response within {GRACE:?} after the end of the run"));
-        for caller_id in 0..tasks.len() {
-            self.record_failure(caller_id, &failure);
+        for _ in 0..tasks.len() {
+            self.record_failure(&failure);
         }
         tasks.shutdown().await;
     }

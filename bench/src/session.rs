@@ -73,7 +73,7 @@ impl Session {
     pub(crate) fn begin(&self, label: &'static str, limit: Limit) -> Arc<Run> {
         let stop = self.stop.clone();
         let server_pids = self.server_pids.clone();
-        Run::begin(label, limit, self.load.clients, self.progress, stop, server_pids)
+        Run::begin(label, limit, self.progress, stop, server_pids)
     }
 
     /// Runs the callers until the session's limit and returns the measurements.

@@ -1,11 +1,6 @@
 //! Counts latencies by kind of response, and failures by code, while a run is in progress.
-//!
-//! Callers share a few shards, each behind a lock. If all callers run on one thread, the locks are
-//! never contended. One histogram per caller would need more memory than the server under test if
-//! there are thousands of callers.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
@@ -15,12 +10,6 @@ use crate::failure::Failure;
 /// Upper bound of latencies in microseconds. Histograms cover 1 µs to 10 minutes with three
 /// significant digits; longer latencies count as 10 minutes.
 const LATENCY_US_MAX: u64 = 600_000_000;
-const SHARDS_MAX: usize = 8;
-
-/// The counts of a run, shared by all its callers.
-pub(crate) struct Tally {
-    shards: Vec<Mutex<Counts>>,
-}
 
 /// Latency histograms by kind of response (such as `grant` and `revoke`), and failures by code.
 #[derive(Clone, Default)]
@@ -32,35 +21,6 @@ pub(crate) struct Counts {
 /// Failures by code: their number, and the message of the first one.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Errors(pub(crate) BTreeMap<&'static str, (u64, String)>);
-
-impl Tally {
-    pub(crate) fn new(callers: usize) -> Self {
-        Self { shards: (0..callers.clamp(1, SHARDS_MAX)).map(|_| Mutex::default()).collect() }
-    }
-
-    /// Counts a response of `kind` for caller number `caller_id`.
-    pub(crate) fn record(&self, caller_id: usize, kind: &'static str, latency: Duration) {
-        self.with_shard(caller_id, |counts| counts.record(kind, latency));
-    }
-
-    pub(crate) fn record_failure(&self, caller_id: usize, failure: &Failure) {
-        self.with_shard(caller_id, |counts| counts.errors.add(failure, 1));
-    }
-
-    /// Removes and returns everything counted so far.
-    pub(crate) fn take(&self) -> Counts {
-        let mut sum = Counts::default();
-        for shard in &self.shards {
-            sum.merge(std::mem::take(&mut *shard.lock().expect("the mutex is not poisoned")));
-        }
-        sum
-    }
-
-    fn with_shard(&self, caller_id: usize, update: impl FnOnce(&mut Counts)) {
-        let shard = &self.shards[caller_id % self.shards.len()];
-        update(&mut shard.lock().expect("the mutex is not poisoned"));
-    }
-}
 
 impl Counts {
     /// Records one latency, clamped to the range of the histogram.
@@ -76,13 +36,6 @@ impl Counts {
             sum.add(histogram).expect("all histograms have the same bounds");
         }
         sum
-    }
-
-    fn merge(&mut self, other: Self) {
-        for (kind, histogram) in other.kinds {
-            self.histogram(kind).add(histogram).expect("all histograms have the same bounds");
-        }
-        self.errors.merge(other.errors);
     }
 
     /// Returns the histogram of `kind`, and creates it on first use.
@@ -132,23 +85,17 @@ mod tests {
     }
 
     #[test]
-    fn take_merges_all_shards() {
-        let tally = Tally::new(100);
-        for caller_id in 0..100 {
-            tally.record(
-                caller_id,
-                if caller_id % 2 == 0 { "grant" } else { "revoke" },
-                Duration::from_micros(caller_id as u64),
-            );
-            tally.record_failure(caller_id, &Failure::status("14", "gone"));
+    fn responses_are_counted_by_kind_and_failures_by_code() {
+        let mut counts = Counts::default();
+        for number in 0..100 {
+            counts.record(if number % 2 == 0 { "grant" } else { "revoke" }, Duration::from_micros(number));
+            counts.errors.add(&Failure::status("14", "gone"), 1);
         }
 
-        let counts = tally.take();
         assert_eq!((count(&counts, "grant"), count(&counts, "revoke"), count(&counts, "put")), (50, 50, 0));
         assert_eq!((counts.all().len(), counts.all().max(), counts.all().min()), (100, 99, 1));
         assert_eq!(counts.errors.total(), 100);
         assert_eq!(counts.errors.most_frequent(), Some(Failure::status("14", "gone")));
-        assert_eq!(tally.take().all().len(), 0);
     }
 
     #[test]

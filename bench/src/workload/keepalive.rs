@@ -45,11 +45,11 @@ impl Keepalive {
 
         let run = session.begin("keepalive", session.load.limit.clone());
         let mut tasks = JoinSet::new();
-        for (caller_id, renewer) in renewers.into_iter().enumerate() {
+        for renewer in renewers {
             let run = run.clone();
             tasks.spawn(async move {
-                if let Err(failure) = renewer.renew(&run, caller_id).await {
-                    run.record_failure(caller_id, &failure);
+                if let Err(failure) = renewer.renew(&run).await {
+                    run.record_failure(&failure);
                 }
             });
         }
@@ -92,7 +92,7 @@ impl Renewer {
     }
 
     /// Keeps up to `window` renewals in flight until the run is over, then awaits their responses.
-    async fn renew(mut self, run: &Arc<Run>, caller_id: usize) -> Result<(), Failure> {
+    async fn renew(mut self, run: &Arc<Run>) -> Result<(), Failure> {
         // A ticket is kept across iterations, because responses may arrive before it is due.
         let mut ticket = None;
         let mut is_finished = false;
@@ -111,7 +111,7 @@ impl Renewer {
                 response = self.incoming.next(), if self.in_flight > 0 => {
                     let ended = || Failure::disconnected("the server ended the keepalive stream");
                     let response = response?.ok_or_else(ended)?;
-                    self.handle_response(decode(response)?, run, caller_id);
+                    self.handle_response(decode(response)?, run);
                 }
                 () = wait(run, ticket), if ticket.is_some() => {
                     if let Some(ticket) = ticket.take() {
@@ -134,19 +134,19 @@ impl Renewer {
     }
 
     /// Records the latency of the matching renewal, or a failure if the lease no longer exists.
-    fn handle_response(&mut self, response: LeaseKeepAliveResponse, run: &Run, caller_id: usize) {
+    fn handle_response(&mut self, response: LeaseKeepAliveResponse, run: &Run) {
         let due = self.index_by_id.get(&response.id).and_then(|index| self.due[*index].take());
         let Some(due) = due else {
             let text = format!("unexpected keepalive response for lease {:x}", response.id);
-            return run.record_failure(caller_id, &Failure::wrong_response(text));
+            return run.record_failure(&Failure::wrong_response(text));
         };
 
         self.in_flight -= 1;
         if response.ttl > 0 {
-            run.record(caller_id, "renewal", due);
+            run.record("renewal", due);
         } else {
             let text = format!("lease {:x} expired early", response.id);
-            run.record_failure(caller_id, &Failure::wrong_response(text));
+            run.record_failure(&Failure::wrong_response(text));
         }
     }
 }

@@ -197,7 +197,6 @@ impl Stream {
     async fn receive(
         &mut self,
         run: &Run,
-        caller_id: usize,
         epoch: Instant,
         delivered: &AtomicU64,
         ended: &mut Receiver<bool>,
@@ -224,7 +223,7 @@ impl Stream {
                 stats.out_of_order += u64::from(kv.mod_revision <= stats.last_revision);
                 stats.last_revision = kv.mod_revision;
                 if let Some(stamp) = kv.value.first_chunk::<STAMP_BYTES>() {
-                    run.record(caller_id, EVENT, epoch + Duration::from_nanos(u64::from_be_bytes(*stamp)));
+                    run.record(EVENT, epoch + Duration::from_nanos(u64::from_be_bytes(*stamp)));
                 }
             }
             delivered.fetch_add(response.events.len() as u64, Ordering::Relaxed);
@@ -242,14 +241,14 @@ fn spawn_receivers(
     stop: &Receiver<bool>,
 ) -> JoinSet<Vec<WatcherStats>> {
     let mut receivers = JoinSet::new();
-    for (caller_id, mut stream) in streams.into_iter().enumerate() {
+    for mut stream in streams {
         let run = run.clone();
         let delivered = delivered.clone();
         let mut stop = stop.clone();
         receivers.spawn(async move {
-            let received = stream.receive(&run, caller_id, epoch, &delivered, &mut stop).await;
+            let received = stream.receive(&run, epoch, &delivered, &mut stop).await;
             if let Err(failure) = received {
-                run.record_failure(caller_id, &failure);
+                run.record_failure(&failure);
             }
             stream.stats
         });
