@@ -7,22 +7,23 @@ export class Latch {
   isSet = false;
   /** The error that an operation throws if this latch stops it. */
   reason: unknown;
-  readonly #listeners = new Set<(reason: unknown) => void>();
+  /** Created on first use, because most latches of a call have no listener. */
+  #listeners: Set<(reason: unknown) => void> | undefined;
 
   set(reason?: unknown): void {
     if (this.isSet) return;
     this.isSet = true;
     this.reason = reason;
 
-    for (const listener of this.#listeners) listener(reason);
-    this.#listeners.clear();
+    this.#listeners?.forEach((listener) => listener(reason));
+    this.#listeners = undefined;
   }
 
   /** Calls `listener` when the latch is set, or now if it is. Returns a function that unsubscribes. */
   onSet(listener: (reason: unknown) => void): () => void {
     if (this.isSet) listener(this.reason);
-    else this.#listeners.add(listener);
-    return () => void this.#listeners.delete(listener);
+    else (this.#listeners ??= new Set()).add(listener);
+    return () => void this.#listeners?.delete(listener);
   }
 }
 

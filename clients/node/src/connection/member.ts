@@ -110,7 +110,9 @@ export class Member {
         request.on("response", (response) => {
           this.answeredAt = now();
           response.on("error", onError);
-          response.on("data", () => request.destroyed || expectData(stream?.silenceMs ?? exchange.timeoutMs));
+          response.on("data", () => {
+            if (!request.destroyed && !response.complete) expectData(stream?.silenceMs ?? exchange.timeoutMs);
+          });
           read(response, response.statusCode === 200 ? stream?.onLine : undefined).then(resolve, reject);
         });
         request.end(exchange.body);
