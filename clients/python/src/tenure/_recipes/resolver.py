@@ -102,7 +102,7 @@ class Resolver:
             await wait_any(self._view.settled, timeout=ATTEMPT_TIMEOUT)
 
     def _instances(self) -> _Instances:
-        # Continues in a later `asyncio.run`.
+        # The resolver continues in a later `asyncio.run`.
         if self._scope.cluster.loop.is_closed() and not self._has_ended and running_loop():
             self._start()
         return self._view.instances
