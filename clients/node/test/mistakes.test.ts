@@ -67,6 +67,16 @@ test("background calls do not belong to the request that has started them", asyn
   assert.equal(traces.get("/v1/locks/acquire"), "first");
 });
 
+test("a JSON page with the status 200 is not a response", async (t) => {
+  let page = "";
+  const db = connect(t, await proxy(t, (_, response) => page && response.writeHead(200).end(page)));
+  await db.kv.get(unique());
+
+  for (page of ['{"status":"maintenance"}', '{"result":"ok"}', '{"header":"Maintenance"}']) {
+    await assert.rejects(db.kv.put(unique(), ""), OutcomeUnknownError);
+  }
+});
+
 test("a page is an outage once the cluster has been reached", async (t) => {
   type Samples = { proxy_pages_after_contact: { status: number; retry: string }[] };
   let page = 0;

@@ -211,12 +211,14 @@ def test_a_lock_survives_the_renewal_of_its_certificate(member, tmp_path):
 @pytest.mark.parametrize(
     ("response", "error"),
     [
-        (b"HTTP/1.0 200 OK\r\n\r\n{}", None),
-        (b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}", None),
+        (b'HTTP/1.0 200 OK\r\n\r\n{"header":{}}', None),
+        (b'HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 13\r\n\r\n{"header":{}}', None),
         (
-            b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1;a\r\n{\r\n1\r\n}\r\n0\r\nA: b\r\n\r\n",
+            b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
+            b'1;a\r\n{\r\nc\r\n"header":{}}\r\n0\r\nA: b\r\n\r\n',
             None,
         ),
+        (b'HTTP/1.1 200 OK\r\n\r\n{"status": "maintenance"}', OutcomeUnknown),
         (b"HTTP/1.1 413 Too Large\r\n\r\n<html>too large</html>", Refused),
         (b'HTTP/1.1 502 Bad Gateway\r\n\r\n{"message": "no upstream"}', OutcomeUnknown),
         (b"HTTP/1.1 200 OK\r\n\r\n<html>welcome</html>", OutcomeUnknown),

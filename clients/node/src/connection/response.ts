@@ -67,7 +67,9 @@ export function decode(reply: Reply): Decoded {
     const parsed = JSON.parse(reply.body) as Status & Message & { error?: Status | string; result?: Message };
     if (typeof parsed.error === "object") return decodeStatus(parsed.error, reply);
     if (reply.status !== 200) return decodeStatus(parsed, reply);
-    if (!parsed.result && !parsed.header) return decodePage(reply);
+    // Every field is optional, so a proxy's JSON page would pass for an empty response.
+    const evidence = parsed.result ?? parsed.header;
+    if (!evidence || typeof evidence !== "object") return decodePage(reply);
 
     const result = parsed.result ?? parsed;
     return { clusterId: BigInt(result.header?.cluster_id ?? 0), revision: revisionOf(result), result };

@@ -54,7 +54,7 @@ async def probe(member: Pool, timeline: Timeline) -> Probed:
         return Probed()
 
     try:
-        response = decode(status, connection.headers, body)
+        response = decode(status, connection.headers, body, has_header=False)
         cost = _clock.now() - sent + int(response.get("leader_round_trip_us", 0)) / 1e6
     except Mismatch as refusal:
         member.is_suspect = True

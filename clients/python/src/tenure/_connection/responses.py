@@ -75,21 +75,25 @@ def revision_of(response: Message) -> int:
     return int(response.get("header", {}).get("revision", 0))
 
 
-def decode(status: int, headers: Mapping[str, str], body: bytes) -> Message:
+def decode(status: int, headers: Mapping[str, str], body: bytes, *, has_header: bool = True) -> Message:
     """Return a response or one message of a stream. Raise the error that it stands for, if any."""
     try:
-        return _interpret(status, headers, body)
+        return _interpret(status, headers, body, has_header)
     except (ValueError, TypeError, AttributeError, LookupError, OverflowError, RecursionError):
         # No member sends such a body: it is not JSON, or its values have other types.
         raise _proxy_error(status, headers, body) from None
 
 
-def _interpret(status: int, headers: Mapping[str, str], body: bytes) -> Message:
+def _interpret(status: int, headers: Mapping[str, str], body: bytes, has_header: bool) -> Message:
     message = _JSON.decode(body.decode())
     failure = message["error"] if isinstance(message.get("error"), dict) else message
     if status != 200 or failure is not message:
         is_grpc = failure.get("code", failure.get("grpc_code")) in range(1, 17)
         raise _error_of(failure, headers) if is_grpc else _proxy_error(status, headers, body)
+
+    # Every field is optional, so a proxy's JSON page would pass for an empty response.
+    if has_header and "header" not in message and "result" not in message:
+        raise _proxy_error(status, headers, body)
 
     result: Message = message.get("result", message)
     if result.get("canceled") and not result.get("compact_revision"):

@@ -54,6 +54,10 @@ final class Json {
     return fields.has(name);
   }
 
+  boolean hasObject(String name) {
+    return fields.get(name) instanceof JsonObject;
+  }
+
   String text(String name) {
     return fields.get(name) instanceof JsonPrimitive value ? value.getAsString() : "";
   }

@@ -202,7 +202,8 @@ final class Transport {
 
   private Json decode(Response response, String text, Timeline timeline, String token) {
     Json message = Json.parse(text);
-    if (response.status == 200 && (message.has("header") || message.has("result"))) {
+    // Every field is optional, so a proxy's JSON page would pass for an empty response.
+    if (response.status == 200 && (message.hasObject("header") || message.hasObject("result"))) {
       Json result = message.has("result") ? message.object("result") : message;
       Json header = result.object("header");
       pin.observe(header.number("cluster_id"), header.number("revision"));

@@ -25,6 +25,18 @@ class OutageTest extends ClientTestBase {
   }
 
   @Test
+  void jsonPageWithStatus200IsNotAResponse() throws Exception {
+    try (var proxy = new FakeMember();
+        Tenure client = fixtures.client(Tenure.builder(proxy.endpoint()))) {
+      client.kv().put("k", "");
+      for (String field : new String[] {"status", "result", "header"}) {
+        proxy.script.add(new FakeMember.Reply(200, Map.of(), "{\"" + field + "\":\"ok\"}"));
+        assertThrows(OutcomeUnknownException.class, () -> client.kv().put("k", ""), field);
+      }
+    }
+  }
+
+  @Test
   void pageIsAnOutageOnceTheClusterHasBeenReached() throws Exception {
     try (var proxy = new FakeMember();
         Tenure client = fixtures.client(Tenure.builder(proxy.endpoint()))) {
