@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
-import sys
 from unittest import mock
 
 import pytest
@@ -18,7 +17,7 @@ from tenure._recipes.held import _Link
 from tenure.testing import FakeServer
 
 
-def test_a_blocking_lock_needs_two_tasks_and_no_timer(endpoints: str, name: str) -> None:
+def test_a_blocking_lock_needs_three_tasks_and_no_timer(endpoints: str, name: str) -> None:
     def count(method: str) -> int:
         with mock.patch.object(loop, method, wraps=getattr(loop, method)) as spy, db.lock(name):
             pass
@@ -27,7 +26,7 @@ def test_a_blocking_lock_needs_two_tasks_and_no_timer(endpoints: str, name: str)
     loop = call(asyncio.get_running_loop)
     with Client(endpoints.split(",")[0], ttl=300) as db:
         # Background work adds to some counts.
-        eventually(lambda: count("create_task") == (2 if sys.version_info >= (3, 11) else 3))
+        eventually(lambda: count("create_task") == 3)
         eventually(lambda: count("call_at") == 0)
 
 
