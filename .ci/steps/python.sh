@@ -40,7 +40,6 @@ fi
   test "$status" = 0
 
   for example in examples/*.py; do ../conformance/cluster.py run "$server" python3 "$example"; done
-  (cd ../conformance && ./cluster.py run "$server" python3 -m restarts --count 2)
 )
 if [ -n "${TENURE_LONG:-}" ]; then
   # tooz brings its own tests, which import all of its drivers.

@@ -1,6 +1,7 @@
 """Runs the job `sys.argv[1]` for the slot in the key of that name, and shuts down on SIGTERM."""
 
 import contextlib
+import logging
 import os
 import signal
 import sys
@@ -22,6 +23,7 @@ def job(held: tenure.Locked, run: tenure.Run) -> None:
 
 
 def main() -> None:
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(process)d %(message)s")
     with tenure.Client(ttl=TTL) as db, contextlib.suppress(tenure.Closed):
         signal.signal(signal.SIGTERM, lambda *_: db.shutdown(GRACE))
         while True:
