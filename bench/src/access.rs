@@ -46,11 +46,11 @@ impl TlsFlags {
             roots.add(ca).map_err(|error| file_error(cacert, &error))?;
         }
 
-        #[expect(deprecated, reason = "ring lacks post-quantum key exchange, but is much quicker to build")]
-        let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_safe_default_protocol_versions()
-            .map_err(|error| error.to_string())?
-            .with_root_certificates(roots);
+        let config =
+            ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
+                .with_safe_default_protocol_versions()
+                .map_err(|error| error.to_string())?
+                .with_root_certificates(roots);
         let mut config = match (&self.cert, &self.key) {
             (Some(cert), Some(key)) => {
                 let private_key =

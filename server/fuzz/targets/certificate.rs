@@ -15,7 +15,7 @@
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use ring::signature::{Ed25519KeyPair, KeyPair};
+use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
 use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use tenure_fuzz::{within_memory, write_seeds};
@@ -109,7 +109,7 @@ fn compare_with_webpki(
     let (Ok(anchor), 0 | 1) = (webpki::anchor_from_trusted_cert(ca), intermediates.len()) else { return };
     let Ok(leaf) = webpki::EndEntityCert::try_from(leaf) else { return };
 
-    let algorithms = tenure_tls::ring_provider().signature_verification_algorithms.all;
+    let algorithms = tenure_tls::crypto_provider().signature_verification_algorithms.all;
     let usage = webpki::KeyUsage::server_auth();
     let error = leaf.verify_for_usage(algorithms, &[anchor], intermediates, NOW, usage, None, None).err();
     let is_shared_rule = matches!(

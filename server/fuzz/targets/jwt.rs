@@ -34,7 +34,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jwt::Jwt;
-use ring::hmac;
+use aws_lc_rs::hmac;
 use serde_json::Value;
 use tenure_fuzz::{scratch_dir, within_memory, write_seeds};
 

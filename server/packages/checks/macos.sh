@@ -9,7 +9,7 @@ source .ci/lib.sh
 libraries="$(rustc --print target-libdir --target aarch64-apple-darwin)"
 [ -d "$libraries" ] || die "Rust's target for macOS is missing; run 'rustup target add aarch64-apple-darwin'"
 
-# zig compiles the C code of ring. That of mimalloc needs Apple's SDK, so its build script is skipped.
+# zig compiles the C code of AWS-LC. That of mimalloc needs Apple's SDK, so its build script is skipped.
 tools="$(python_tools zig cargo-zigbuild==0.24.1 ziglang==0.15.2)"
 PATH="$tools:$PATH" cargo-zigbuild check --locked --target aarch64-apple-darwin --bin tenured --bin tenure \
   --config 'target.aarch64-apple-darwin.mimalloc.rustc-link-lib=[]' "$@"

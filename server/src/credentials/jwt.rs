@@ -11,9 +11,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use aws_lc_rs::{hmac, signature};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use ring::{hmac, signature};
 use rustls::SignatureScheme;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, SubjectPublicKeyInfoDer};
@@ -237,7 +237,8 @@ fn read_signing_key(path: &Path, scheme: SignatureScheme) -> Result<Arc<dyn Sign
         format!("{} is not a valid private key for this sign-method: {cause}", path.display())
     };
     let key = PrivateKeyDer::from_pem_slice(&read_file(path)?).map_err(|error| invalid(error.to_string()))?;
-    let key = tenure_tls::load_private_key(&key).map_err(|error| invalid(error.to_string()))?;
+    let key = rustls::crypto::aws_lc_rs::sign::any_supported_type(&key)
+        .map_err(|error| invalid(error.to_string()))?;
 
     match key.choose_scheme(&[scheme]) {
         Some(_) => Ok(key),

@@ -6,8 +6,8 @@
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use aws_lc_rs::hmac;
 use bytes::Bytes;
-use ring::hmac;
 use tokio::sync::OnceCell;
 
 use super::throttle::{Attempt, Digest, Throttle};

@@ -8,12 +8,12 @@ use std::convert::Infallible;
 use std::sync::OnceLock;
 use std::task::{Context, Poll};
 
+use aws_lc_rs::digest::{SHA256, digest};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use futures::StreamExt;
 use http_body_util::{BodyStream, StreamBody};
 use parking_lot::Mutex;
-use ring::digest::{SHA256, digest};
 use tenure_grpc::internal::joining_server::SERVICE_NAME as OPEN_SERVICE;
 use tonic::Status;
 use tonic::body::Body;

@@ -64,7 +64,7 @@ fn resolve_key_pair(tls: &Tls, data_dir: &Path, hosts: &[String]) -> Result<KeyP
 
 /// Returns the crypto provider with the allowed cipher suites.
 fn crypto_provider(protocol: &Protocol) -> Arc<CryptoProvider> {
-    let mut provider = tenure_tls::ring_provider();
+    let mut provider = tenure_tls::crypto_provider();
     let allowed = &protocol.cipher_suites;
     provider.cipher_suites.retain(|suite| {
         let is_allowed = || suite.suite().as_str().is_some_and(|name| allowed.contains(&name));

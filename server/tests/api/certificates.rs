@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateRevocationListDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateRevocationListDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ServerConfig, ServerConnection};
@@ -215,12 +215,6 @@ fn assert_encodings_are_read(files: &Files) {
             let key = files.read(&format!("{name}.{form}"));
             assert!(tenure_tls::parse_key_pair(files.key_pair(name).cert, &key).is_ok(), "{name}.{form}");
             assert!(tenure_tls::parse_key_pair(files.key_pair("chain").cert, &key).is_err());
-
-            // The Rust library passes this form to tonic, which uses plain ring.
-            let completed = tenure_tls::complete_key_pem(String::from_utf8(key).unwrap());
-            let completed = PrivateKeyDer::from_pem_slice(completed.as_bytes()).unwrap();
-            let provider = tenure_tls::ring_provider();
-            assert!(CertifiedKey::from_der(files.key_pair(name).cert, completed, &provider).is_ok());
         }
     }
 }
@@ -305,8 +299,8 @@ fn assert_table(files: &Files, program: &Path, is_etcd: bool) {
     let founders: Vec<_> = (0..4).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
     let _caller = files.start_founder(program, &founders);
     for (name, verdict) in CERTIFICATES {
-        // This test cannot sign with these keys.
-        if ["key-P-521", "key-1024"].contains(name) {
+        // This test cannot sign with that key.
+        if *name == "key-1024" {
             continue;
         }
         let accepted = is_accepted_by_caller(&founders, files.key_pair(name));
@@ -345,7 +339,7 @@ fn assert_reasons(files: &Files) {
 /// Presents a certificate to the next caller, and returns whether it completes the handshake.
 fn is_accepted_by_caller(listeners: &[TcpListener], pair: CertifiedKey) -> bool {
     let resolver = Arc::new(SingleCertAndKey::from(pair));
-    let builder = ServerConfig::builder_with_provider(Arc::new(tenure_tls::ring_provider()));
+    let builder = ServerConfig::builder_with_provider(Arc::new(tenure_tls::crypto_provider()));
     let builder = builder.with_safe_default_protocol_versions().unwrap();
     let config = Arc::new(builder.with_no_client_auth().with_cert_resolver(resolver));
 

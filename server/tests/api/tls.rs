@@ -188,7 +188,7 @@ fn connect(
 fn client_config(ca: &CertificateAuthority, pair: Option<(PathBuf, PathBuf)>) -> Arc<ClientConfig> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(&ca.file).unwrap()).unwrap();
-    let config = ClientConfig::builder_with_provider(Arc::new(tenure_tls::ring_provider()))
+    let config = ClientConfig::builder_with_provider(Arc::new(tenure_tls::crypto_provider()))
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_root_certificates(roots);

@@ -118,7 +118,7 @@ fn read(path: &Path) -> Option<Vec<u8>> {
 /// Builds the TLS configuration of a probe. Returns `None` if the client certificate or key cannot
 /// be loaded.
 fn config(verifier: Arc<dyn ServerCertVerifier>, files: &TlsFiles) -> Option<ClientConfig> {
-    let builder = ClientConfig::builder_with_provider(Arc::new(tenure_tls::ring_provider()))
+    let builder = ClientConfig::builder_with_provider(Arc::new(tenure_tls::crypto_provider()))
         .with_safe_default_protocol_versions()
         .ok()?
         .dangerous()

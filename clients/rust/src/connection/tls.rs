@@ -88,10 +88,7 @@ impl TlsFiles {
     fn contents(&self) -> Result<Contents, Error> {
         let ca = self.ca.as_ref().map(|path| read_pem(path, "CERTIFICATE")).transpose()?;
         let identity = match &self.identity {
-            Some((cert, key)) => Some((
-                read_pem(cert, "CERTIFICATE")?,
-                tenure_tls::complete_key_pem(read_pem(key, "PRIVATE KEY")?),
-            )),
+            Some((cert, key)) => Some((read_pem(cert, "CERTIFICATE")?, read_pem(key, "PRIVATE KEY")?)),
             None => None,
         };
         Ok(Contents { ca, identity })

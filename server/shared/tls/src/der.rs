@@ -21,13 +21,6 @@ pub(crate) fn sequence(bytes: &[u8]) -> Option<Vec<Any<'_>>> {
     }
 }
 
-/// Encodes a value. Returns `None` if it has more than 255 bytes.
-pub(crate) fn encode(tag: u8, content: &[u8]) -> Option<Vec<u8>> {
-    let length = u8::try_from(content.len()).ok()?;
-    let header: &[u8] = if length < 0x80 { &[tag, length] } else { &[tag, 0x81, length] };
-    Some([header, content].concat())
-}
-
 /// Returns whether `value` has the context-specific tag `number`.
 pub(crate) fn has_context_tag(value: &Any<'_>, number: u32) -> bool {
     value.class() == Class::ContextSpecific && value.tag() == Tag(number)

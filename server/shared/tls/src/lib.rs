@@ -9,7 +9,7 @@
 //! | `trust`       | trusted certificates, and the verification of a chain against them   |
 //! | `constraints` | the name constraints of CAs                                          |
 //! | `revocation`  | certificate revocation lists (CRLs)                                  |
-//! | `signatures`  | signature algorithms, including those that ring lacks                |
+//! | `signatures`  | signatures of handshakes and certificates                            |
 //! | `keys`        | a certificate chain with its private key                             |
 //! | `verifier`    | the implementation of rustls's traits                                |
 //! | `errors`      | explanations of failed handshakes                                    |
@@ -27,7 +27,7 @@ mod verifier;
 
 pub use certificate::{Certificate, Usage, parse_pem_chain};
 pub use errors::{explain, explain_io};
-pub use keys::{complete_key_pem, crypto_provider, load_private_key, parse_key_pair, ring_provider};
+pub use keys::{crypto_provider, parse_key_pair};
 pub use revocation::Revocations;
 pub use trust::TrustStore;
 pub use verifier::{AllowedNames, AnyServer, Verifier};

@@ -1,8 +1,13 @@
 //! Trusted certificates, and the verification of a chain against them.
 //!
 //! As in Go, a certificate is accepted if it is itself trusted, or if any path leads from it through
-//! the presented intermediates to a trusted CA. webpki's search is not used, because it refuses
-//! X.509 version 1, critical policies, and constraints on URIs, email addresses and directory names.
+//! the presented intermediates to a trusted CA. No library's search decides as etcd does:
+//!
+//! - webpki refuses X.509 version 1, critical policies, and constraints on URIs, email addresses and
+//!   directory names.
+//! - AWS-LC's `X509_verify_cert` refuses a permitted URI with a user, and accepts SHA-1, negative serial
+//!   numbers and chains that exceed the root's path length. The crate `openssl` would also make libclang
+//!   a prerequisite, because it generates its bindings for AWS-LC during the build.
 
 use std::collections::BTreeMap;
 

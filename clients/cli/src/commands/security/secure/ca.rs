@@ -6,9 +6,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
-    PublicKeyData, SignatureAlgorithm, SigningKey,
+    PublicKeyData, SigningKey,
 };
-use rustls::SignatureScheme;
 use rustls::pki_types::CertificateDer;
 use rustls::sign::Signer;
 use time::{Duration, OffsetDateTime};
@@ -30,14 +29,6 @@ const SIGNED_PART: usize = 0;
 /// Position of the signature in a certificate.
 const SIGNATURE_PART: usize = 2;
 
-/// The supported signature algorithms, as rustls and rcgen name them.
-static ALGORITHMS: [(SignatureScheme, &SignatureAlgorithm); 4] = [
-    (SignatureScheme::RSA_PKCS1_SHA256, &rcgen::PKCS_RSA_SHA256),
-    (SignatureScheme::ECDSA_NISTP256_SHA256, &rcgen::PKCS_ECDSA_P256_SHA256),
-    (SignatureScheme::ECDSA_NISTP384_SHA384, &rcgen::PKCS_ECDSA_P384_SHA384),
-    (SignatureScheme::ED25519, &rcgen::PKCS_ED25519),
-];
-
 pub struct Ca {
     /// All certificates of `ca.crt`. There are several in a chain, or while the CA is replaced.
     pub trusted: Vec<CertificateDer<'static>>,
@@ -50,7 +41,7 @@ pub struct Ca {
     /// The encoded subject of the signing certificate.
     subject: Vec<u8>,
     key_id: Option<Vec<u8>>,
-    key: CaKey,
+    key: KeyPair,
 }
 
 impl Ca {
@@ -85,7 +76,8 @@ impl Ca {
         let parsed: Result<Vec<_>, _> = trusted.iter().map(verify::parse).collect();
         let parsed = parsed.map_err(invalid_certificate)?;
 
-        let (key, public_key) = CaKey::parse(&contents.key).map_err(|problem| invalid("ca.key", problem))?;
+        let key = files::parse_key(&contents.key).map_err(|problem| invalid("ca.key", problem))?;
+        let public_key = key.subject_public_key_info();
         let chain_positions = find_chain(&parsed, &public_key);
         let Some(signing) = chain_positions.first().map(|position| &parsed[*position]) else {
             let problem = "the key does not match any certificate in ca.crt; use the CA's private key";
@@ -250,46 +242,6 @@ fn warn_about_trust(certificates: &[X509Certificate<'_>], chain: &[usize]) {
              prevent that, keep only the signing CA in ca.crt",
             top.subject()
         ));
-    }
-}
-
-/// A private key that rustls has loaded. rcgen alone reads only PKCS#8.
-struct CaKey {
-    signer: Box<dyn Signer>,
-    algorithm: &'static SignatureAlgorithm,
-}
-
-impl CaKey {
-    /// Parses a PEM key. Returns it and its `SubjectPublicKeyInfo`.
-    fn parse(pem: &str) -> Result<(CaKey, Vec<u8>), String> {
-        let unsupported =
-            || "unsupported key; use RSA with 2048 to 4096 bits, P-256, P-384 or Ed25519".to_owned();
-        let key = tenure_tls::load_private_key(&files::parse_key(pem)?);
-        let key = key.map_err(|_| unsupported())?;
-
-        let public_key = key.public_key().ok_or_else(unsupported)?.to_vec();
-        let ca_key = ALGORITHMS.iter().find_map(|(scheme, algorithm)| {
-            Some(CaKey { signer: key.choose_scheme(&[*scheme])?, algorithm })
-        });
-        Ok((ca_key.ok_or_else(unsupported)?, public_key))
-    }
-}
-
-impl SigningKey for CaKey {
-    fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
-        self.signer.sign(message).map_err(|_| rcgen::Error::RemoteKeyError)
-    }
-}
-
-impl PublicKeyData for CaKey {
-    /// Returns nothing: rcgen needs an issuer's public key only to derive a key identifier, and
-    /// that is taken from the CA's certificate.
-    fn der_bytes(&self) -> &[u8] {
-        &[]
-    }
-
-    fn algorithm(&self) -> &'static SignatureAlgorithm {
-        self.algorithm
     }
 }
 

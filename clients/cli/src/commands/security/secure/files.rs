@@ -71,12 +71,15 @@ pub fn parse_certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, Str
 }
 
 /// Parses a PEM private key in the format PKCS#8, PKCS#1 or SEC1.
-pub fn parse_key(pem: &str) -> Result<PrivateKeyDer<'static>, String> {
+pub fn parse_key(pem: &str) -> Result<rcgen::KeyPair, String> {
     if pem.contains("BEGIN ENCRYPTED PRIVATE KEY") || pem.contains("Proc-Type: 4,ENCRYPTED") {
         return Err("the key is encrypted; decrypt it with `openssl pkey`".to_owned());
     }
-    PrivateKeyDer::from_pem_slice(pem.as_bytes())
-        .map_err(|_| "it has no PEM private key; `openssl pkey` converts other formats".to_owned())
+    let key = PrivateKeyDer::from_pem_slice(pem.as_bytes())
+        .map_err(|_| "it has no PEM private key; `openssl pkey` converts other formats")?;
+    rcgen::KeyPair::try_from(&key).map_err(|_| {
+        "unsupported key; use RSA with 2048 to 8192 bits, P-256, P-384, P-521 or Ed25519".to_owned()
+    })
 }
 
 /// Changes that are yet to be made.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use rcgen::PublicKeyData;
 use rustls::CertificateError;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -50,8 +51,7 @@ pub fn check_at(
     let (certificate, intermediates) = chain.split_first().ok_or("the file contains no certificate")?;
     let parsed = parse(certificate)?;
 
-    let key = tenure_tls::load_private_key(&files::parse_key(&contents.key)?).map_err(describe)?;
-    if key.public_key().as_deref() != Some(parsed.public_key().raw) {
+    if files::parse_key(&contents.key)?.subject_public_key_info() != parsed.public_key().raw {
         return Err("the key does not belong to the certificate".to_owned());
     }
     if Certificate::parse(certificate).map_err(describe)?.common_name().as_ref() != Some(&subject.common_name)
