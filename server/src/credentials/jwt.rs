@@ -2,22 +2,13 @@
 //! services may sign them too, if they know the revision of users and roles.
 //!
 //! Only the configured algorithm is accepted, so a token cannot select a weaker one.
-//!
-//! The cryptography is ring's, which TLS uses too; this file adds only the token format. The crate
-//! `jsonwebtoken` is not used: version 12 offers only aws-lc-rs and RustCrypto, each a second
-//! crypto provider. Version 9 used ring but is three major versions behind, and a custom provider
-//! would still need the key handling, signing and verification that make up most of this file.
 
 use std::path::Path;
-use std::sync::Arc;
 
-use aws_lc_rs::{hmac, signature};
-use base64::Engine;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use rustls::SignatureScheme;
+use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, ECDSA_P384_SHA384_FIXED_SIGNING, EcdsaKeyPair};
+use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, EncodingKey, Header, Validation, crypto};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, SubjectPublicKeyInfoDer};
-use rustls::sign::SigningKey;
 use serde_json::{Value, json};
 use tenure_proto::internal::Author;
 use x509_parser::prelude::FromDer;
@@ -26,39 +17,16 @@ use x509_parser::x509::SubjectPublicKeyInfo;
 use super::tokens::{SignError, Token};
 use crate::config::JwtSettings;
 
+const METHODS: &str = "RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384, EdDSA, HS256, HS384, HS512";
+
 /// Signs and verifies tokens with one key.
 pub struct Jwt {
-    algorithm: &'static str,
+    algorithm: Algorithm,
     lifetime_s: u64,
-    keys: Keys,
+    /// `None` on a member that only verifies.
+    private: Option<EncodingKey>,
+    public: DecodingKey,
 }
-
-enum Keys {
-    Shared(hmac::Key),
-    Pair {
-        /// `None` on a member that only verifies.
-        private: Option<(Arc<dyn SigningKey>, SignatureScheme)>,
-        public: Vec<u8>,
-        verification: &'static dyn signature::VerificationAlgorithm,
-    },
-}
-
-/// An algorithm with a key pair: its name, how to sign and how to verify.
-type PairAlgorithm = (&'static str, SignatureScheme, &'static dyn signature::VerificationAlgorithm);
-
-const PAIR_ALGORITHMS: [PairAlgorithm; 9] = [
-    ("RS256", SignatureScheme::RSA_PKCS1_SHA256, &signature::RSA_PKCS1_2048_8192_SHA256),
-    ("RS384", SignatureScheme::RSA_PKCS1_SHA384, &signature::RSA_PKCS1_2048_8192_SHA384),
-    ("RS512", SignatureScheme::RSA_PKCS1_SHA512, &signature::RSA_PKCS1_2048_8192_SHA512),
-    ("PS256", SignatureScheme::RSA_PSS_SHA256, &signature::RSA_PSS_2048_8192_SHA256),
-    ("PS384", SignatureScheme::RSA_PSS_SHA384, &signature::RSA_PSS_2048_8192_SHA384),
-    ("PS512", SignatureScheme::RSA_PSS_SHA512, &signature::RSA_PSS_2048_8192_SHA512),
-    ("ES256", SignatureScheme::ECDSA_NISTP256_SHA256, &signature::ECDSA_P256_SHA256_FIXED),
-    ("ES384", SignatureScheme::ECDSA_NISTP384_SHA384, &signature::ECDSA_P384_SHA384_FIXED),
-    ("EdDSA", SignatureScheme::ED25519, &signature::ED25519),
-];
-const SHARED_ALGORITHMS: [(&str, hmac::Algorithm); 3] =
-    [("HS256", hmac::HMAC_SHA256), ("HS384", hmac::HMAC_SHA384), ("HS512", hmac::HMAC_SHA512)];
 
 impl Jwt {
     /// Loads the signing and verification keys for the configured algorithm.
@@ -69,42 +37,27 @@ impl Jwt {
     pub fn new(settings: &JwtSettings) -> Result<Jwt, String> {
         let JwtSettings { method, private_key: private_path, public_key: public_path, lifetime } = settings;
         let lifetime_s = lifetime.as_secs();
+        let algorithm: Algorithm = method
+            .parse()
+            .map_err(|_| format!("sign-method={method} is not available; choose one of {METHODS}"))?;
 
-        if let Some((algorithm, hash)) = SHARED_ALGORITHMS.iter().find(|(name, _)| name == method) {
+        if algorithm.family() == AlgorithmFamily::Hmac {
             let path = private_path
                 .as_deref()
                 .ok_or("sign-method HS256, HS384 or HS512 requires priv-key=FILE with the secret")?;
-            let key = hmac::Key::new(*hash, &read_shared_secret(path)?);
-            return Ok(Jwt { algorithm, lifetime_s, keys: Keys::Shared(key) });
+            let secret = read_shared_secret(path)?;
+            let private = Some(EncodingKey::from_secret(&secret).map_err(|error| error.to_string())?);
+            let public = DecodingKey::from_secret(&secret).map_err(|error| error.to_string())?;
+            return Ok(Jwt { algorithm, lifetime_s, private, public });
         }
 
-        let Some((algorithm, scheme, verification)) =
-            PAIR_ALGORITHMS.into_iter().find(|(name, ..)| name == method)
-        else {
-            let names = PAIR_ALGORITHMS.iter().map(|(name, ..)| *name);
-            let supported: Vec<&str> = names.chain(SHARED_ALGORITHMS.iter().map(|(name, _)| *name)).collect();
-            return Err(format!(
-                "sign-method={method} is not available; choose one of {}",
-                supported.join(", ")
-            ));
-        };
-
-        let signing_key = private_path.as_deref().map(|path| read_signing_key(path, scheme)).transpose()?;
-        let public = match (public_path, &signing_key) {
-            (Some(path), _) => read_public_key(path, scheme)?,
-            (None, Some(key)) => {
-                let public = key.public_key().ok_or("this key type also requires pub-key=FILE")?;
-                extract_raw_public_key(&public)?
-            }
-            (None, None) => return Err("priv-key=FILE or pub-key=FILE is required".to_owned()),
-        };
-
-        let private = signing_key.map(|key| (key, scheme));
-        let jwt = Jwt { algorithm, lifetime_s, keys: Keys::Pair { private, public, verification } };
+        let pair = private_path.as_deref().map(|path| read_key_pair(path, algorithm)).transpose()?;
+        let (private, counterpart) = pair.unzip();
+        let given = public_path.as_deref().map(|path| read_public_key(path, algorithm)).transpose()?;
 
         // With mismatched keys, every login would succeed and every token would be refused.
         if let (Some(private_path), Some(public_path)) = (private_path, public_path)
-            && !jwt.accepts_own_signature()
+            && given != counterpart
         {
             return Err(format!(
                 "pub-key={} does not belong to priv-key={}; replace it, or omit pub-key",
@@ -112,46 +65,39 @@ impl Jwt {
                 private_path.display()
             ));
         }
-        Ok(jwt)
-    }
 
-    /// Returns true if this member can sign, and the public key verifies the signature.
-    fn accepts_own_signature(&self) -> bool {
-        self.sign(b"probe").is_some_and(|signature| self.is_valid_signature(b"probe", &signature))
+        let public = given.or(counterpart).ok_or("priv-key=FILE or pub-key=FILE is required")?;
+        let public = match algorithm.family() {
+            AlgorithmFamily::Ec => DecodingKey::from_ec_der(&public),
+            AlgorithmFamily::Ed => DecodingKey::from_ed_der(&public),
+            _ => DecodingKey::from_rsa_der(&public),
+        };
+        Ok(Jwt { algorithm, lifetime_s, private, public })
     }
 
     /// Returns a signed JWT whose lifetime starts at `unix_s`. Fails without a private key.
     pub fn issue(&self, token: &Token, unix_s: u64) -> Result<String, SignError> {
         let Author { user, auth_revision } = &token.author;
-        let header = json!({ "alg": self.algorithm, "typ": "JWT" });
         let claims = json!({ "username": user, "revision": auth_revision, "exp": unix_s + self.lifetime_s });
-
-        let encode = |json: Value| URL_SAFE_NO_PAD.encode(json.to_string());
-        let signed = format!("{}.{}", encode(header), encode(claims));
-        let signature = self.sign(signed.as_bytes()).ok_or(SignError)?;
-        Ok(format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature)))
+        let key = self.private.as_ref().ok_or(SignError)?;
+        jsonwebtoken::encode(&Header::new(self.algorithm), &claims, key).map_err(|_| SignError)
     }
 
     /// Returns the content of a token and its expiry time in Unix seconds. Returns `None` if the
     /// token is malformed, has the wrong algorithm or signature, or is not valid at `unix_s`.
     pub fn verify(&self, text: &[u8], unix_s: u64) -> Option<(Token, u64)> {
-        let text = std::str::from_utf8(text).ok()?;
-        let (signed, signature) = text.rsplit_once('.')?;
-        let (header, claims) = signed.split_once('.')?;
-        let decode = |text: &str| -> Option<Value> {
-            serde_json::from_slice(&URL_SAFE_NO_PAD.decode(text).ok()?).ok()
-        };
-
-        // The signature is checked first, because parsed JSON takes many times its size in memory.
-        let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
-        if !self.is_valid_signature(signed.as_bytes(), &signature) {
-            return None;
-        }
-        if decode(header)?.get("alg")?.as_str() != Some(self.algorithm) {
+        // `decode` parses the header first, and parsed JSON takes many times its size in memory.
+        let (signed, signature) = str::from_utf8(text).ok()?.rsplit_once('.')?;
+        if !crypto::verify(signature, signed.as_bytes(), &self.public, self.algorithm).ok()? {
             return None;
         }
 
-        let claims = decode(claims)?;
+        // The library would read the system's clock. etcd ignores the audience.
+        let mut validation = Validation::new(self.algorithm);
+        validation.validate_exp = false;
+        validation.validate_aud = false;
+        let claims: Value = jsonwebtoken::decode(text, &self.public, &validation).ok()?.claims;
+
         // Accept floating-point numbers, as etcd does, because some issuers write them.
         let number = |name: &str| claims.get(name)?.as_f64().map(|number| number as u64);
         let expires_s = number("exp")?;
@@ -165,53 +111,6 @@ impl Jwt {
         // A JWT carries no log index to wait for.
         (unix_s < expires_s).then_some((Token { author, index: 0 }, expires_s))
     }
-
-    /// Signs `text`. Returns `None` if there is no private key or signing fails.
-    fn sign(&self, text: &[u8]) -> Option<Vec<u8>> {
-        match &self.keys {
-            Keys::Shared(key) => Some(hmac::sign(key, text).as_ref().to_vec()),
-            Keys::Pair { private, .. } => {
-                let (key, scheme) = private.as_ref()?;
-                let signature = key.choose_scheme(&[*scheme])?.sign(text).ok()?;
-                // rustls encodes ECDSA signatures in DER, but JWTs use fixed-length integers.
-                match scheme {
-                    SignatureScheme::ECDSA_NISTP256_SHA256 => der_to_fixed(&signature, 32),
-                    SignatureScheme::ECDSA_NISTP384_SHA384 => der_to_fixed(&signature, 48),
-                    _ => Some(signature),
-                }
-            }
-        }
-    }
-
-    fn is_valid_signature(&self, text: &[u8], signature: &[u8]) -> bool {
-        match &self.keys {
-            Keys::Shared(key) => hmac::verify(key, text, signature).is_ok(),
-            Keys::Pair { public, verification, .. } => {
-                let key = signature::UnparsedPublicKey::new(*verification, public);
-                key.verify(text, signature).is_ok()
-            }
-        }
-    }
-}
-
-/// Converts a DER-encoded ECDSA signature to the fixed-width form `r || s` that JWTs use. `length`
-/// is the size of each integer in bytes.
-fn der_to_fixed(signature: &[u8], length: usize) -> Option<Vec<u8>> {
-    // Skip the sequence's tag and length. The length is one byte, as it is at most 2 * (48 + 3).
-    let mut rest = signature.get(2..)?;
-    let mut fixed = Vec::with_capacity(2 * length);
-    for _ in 0..2 {
-        // Each integer has a tag byte, a length byte and its content.
-        let size = usize::from(*rest.get(1)?);
-        let number = rest.get(2..2 + size)?;
-        rest = rest.get(2 + size..)?;
-
-        // Drop DER's leading sign byte, then pad with zeros on the left.
-        let digits = number.strip_prefix(&[0]).unwrap_or(number);
-        fixed.resize(fixed.len() + length.checked_sub(digits.len())?, 0);
-        fixed.extend(digits);
-    }
-    Some(fixed)
 }
 
 fn read_file(path: &Path) -> Result<Vec<u8>, String> {
@@ -231,30 +130,48 @@ fn read_shared_secret(path: &Path) -> Result<Vec<u8>, String> {
     Ok(secret)
 }
 
-/// Reads a PEM private key and checks that it supports `scheme`.
-fn read_signing_key(path: &Path, scheme: SignatureScheme) -> Result<Arc<dyn SigningKey>, String> {
+/// Reads a PEM private key that suits `algorithm`. Returns it with its raw public key.
+fn read_key_pair(path: &Path, algorithm: Algorithm) -> Result<(EncodingKey, Vec<u8>), String> {
     let invalid = |cause: String| {
         format!("{} is not a valid private key for this sign-method: {cause}", path.display())
     };
     let key = PrivateKeyDer::from_pem_slice(&read_file(path)?).map_err(|error| invalid(error.to_string()))?;
-    let key = rustls::crypto::aws_lc_rs::sign::any_supported_type(&key)
-        .map_err(|error| invalid(error.to_string()))?;
+    let pair = rcgen::KeyPair::try_from(&key).map_err(|error| invalid(error.to_string()))?;
 
-    match key.choose_scheme(&[scheme]) {
-        Some(_) => Ok(key),
-        None => Err(invalid("wrong key type".to_owned())),
+    let private = encoding_key(&key, algorithm).filter(|key| crypto::sign(b"", key, algorithm).is_ok());
+    Ok((private.ok_or_else(|| invalid("wrong key type".to_owned()))?, pair.public_key_raw().to_vec()))
+}
+
+/// Converts a key to the one form that the library reads: PKCS #1 for RSA, and otherwise PKCS #8.
+fn encoding_key(key: &PrivateKeyDer<'_>, algorithm: Algorithm) -> Option<EncodingKey> {
+    let der = key.secret_der();
+    let of_curve = |curve| {
+        let pkcs8 = EcdsaKeyPair::from_private_key_der(curve, der).ok()?.to_pkcs8v1().ok()?;
+        Some(EncodingKey::from_ec_der(pkcs8.as_ref()))
+    };
+
+    match (algorithm, key) {
+        (Algorithm::ES256, _) => of_curve(&ECDSA_P256_SHA256_FIXED_SIGNING),
+        (Algorithm::ES384, _) => of_curve(&ECDSA_P384_SHA384_FIXED_SIGNING),
+        (Algorithm::EdDSA, _) => Some(EncodingKey::from_ed_der(der)),
+        (_, PrivateKeyDer::Pkcs8(_)) => {
+            // The key follows the version and the algorithm.
+            let (_, wrapper) = x509_parser::der_parser::parse_der(der).ok()?;
+            Some(EncodingKey::from_rsa_der(wrapper.as_sequence().ok()?.get(2)?.as_slice().ok()?))
+        }
+        _ => Some(EncodingKey::from_rsa_der(der)),
     }
 }
 
-/// Reads a public key and checks that it suits `scheme`.
-fn read_public_key(path: &Path, scheme: SignatureScheme) -> Result<Vec<u8>, String> {
+/// Reads a public key and checks that it suits `algorithm`.
+fn read_public_key(path: &Path, algorithm: Algorithm) -> Result<Vec<u8>, String> {
     let key = parse_public_key(path, &read_file(path)?)?;
 
     // The length of a raw key tells its type.
-    let (lengths, expected) = match scheme {
-        SignatureScheme::ED25519 => (32..=32, "an Ed25519 key"),
-        SignatureScheme::ECDSA_NISTP256_SHA256 => (65..=65, "a P-256 key"),
-        SignatureScheme::ECDSA_NISTP384_SHA384 => (97..=97, "a P-384 key"),
+    let (lengths, expected) = match algorithm {
+        Algorithm::EdDSA => (32..=32, "an Ed25519 key"),
+        Algorithm::ES256 => (65..=65, "a P-256 key"),
+        Algorithm::ES384 => (97..=97, "a P-384 key"),
         _ => (256..=1_050, "an RSA key of 2048 to 8192 bits"),
     };
     if !lengths.contains(&key.len()) {
@@ -266,30 +183,27 @@ fn read_public_key(path: &Path, scheme: SignatureScheme) -> Result<Vec<u8>, Stri
     Ok(key)
 }
 
-/// Parses a PEM public key, which may also be given as a certificate.
+/// Returns the raw key in a PEM public key or certificate.
 fn parse_public_key(path: &Path, pem: &[u8]) -> Result<Vec<u8>, String> {
+    let invalid = |cause: String| format!("{} is not a valid public key: {cause}", path.display());
     if let Ok(key) = SubjectPublicKeyInfoDer::from_pem_slice(pem) {
-        return extract_raw_public_key(&key);
+        let (_, parsed) = SubjectPublicKeyInfo::from_der(&key).map_err(|error| invalid(error.to_string()))?;
+        return Ok(parsed.subject_public_key.data.to_vec());
     }
 
-    let invalid = |cause: String| format!("{} is not a valid public key: {cause}", path.display());
     let certificate = CertificateDer::from_pem_slice(pem).map_err(|error| invalid(error.to_string()))?;
     let (_, parsed) =
         x509_parser::parse_x509_certificate(&certificate).map_err(|error| invalid(error.to_string()))?;
     Ok(parsed.public_key().subject_public_key.data.to_vec())
 }
 
-/// Extracts the raw public key, which is the form that ring verifies with.
-fn extract_raw_public_key(key: &SubjectPublicKeyInfoDer<'_>) -> Result<Vec<u8>, String> {
-    let parsed = SubjectPublicKeyInfo::from_der(key.as_ref());
-    let (_, parsed) = parsed.map_err(|error| format!("cannot parse the public key: {error}"))?;
-    Ok(parsed.subject_public_key.data.to_vec())
-}
-
 #[cfg(test)]
 mod tests {
     use std::path::PathBuf;
     use std::time::Duration;
+
+    use base64::Engine;
+    use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
     use super::*;
 
@@ -311,6 +225,8 @@ mod tests {
             ("ES256", &rcgen::PKCS_ECDSA_P256_SHA256),
             ("ES384", &rcgen::PKCS_ECDSA_P384_SHA384),
             ("EdDSA", &rcgen::PKCS_ED25519),
+            ("RS256", &rcgen::PKCS_RSA_SHA256),
+            ("PS512", &rcgen::PKCS_RSA_SHA256),
         ] {
             let pair = rcgen::KeyPair::generate_for(algorithm).unwrap();
             let private = dir.path().join("key");
