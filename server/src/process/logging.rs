@@ -437,7 +437,7 @@ mod tests {
         }
     }
 
-    fn capture_lines(level: LevelFilter, emit: impl FnOnce()) -> Vec<serde_json::Value> {
+    pub(super) fn capture_lines(level: LevelFilter, emit: impl FnOnce()) -> Vec<serde_json::Value> {
         let buffer = SharedBuffer::default();
         let layer = tracing_subscriber::fmt::layer()
             .log_internal_errors(false)

@@ -2,10 +2,11 @@
 //! no caller.
 
 use std::io::{self, Write};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder, WorkerGuard};
+use tracing_appender::non_blocking::{ErrorCounter, NonBlocking, NonBlockingBuilder, WorkerGuard};
 
 /// Number of unwritten lines of an output, from which further lines are dropped.
 const LINES_MAX: usize = 20_000;
@@ -17,9 +18,38 @@ static QUEUES: Mutex<Vec<(NonBlocking, WorkerGuard)>> = Mutex::new(Vec::new());
 /// Starts a thread that passes each line to `output.write_all`, until [`close`].
 pub(super) fn start(output: impl Write + Send + 'static) -> NonBlocking {
     let builder = NonBlockingBuilder::default().buffered_lines_limit(LINES_MAX).thread_name("logging");
-    let (queue, guard) = builder.finish(output);
+    let dropped = Arc::new(OnceLock::new());
+    let (queue, guard) = builder.finish(Reporting { output, dropped: dropped.clone(), reported: 0 });
+    dropped.get_or_init(|| queue.error_counter());
     QUEUES.lock().push((queue.clone(), guard));
     queue
+}
+
+/// Warns about dropped lines once an output accepts lines again.
+struct Reporting<W> {
+    output: W,
+    dropped: Arc<OnceLock<ErrorCounter>>,
+    reported: usize,
+}
+
+impl<W: Write> Write for Reporting<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.output.write(bytes)
+    }
+
+    fn write_all(&mut self, line: &[u8]) -> io::Result<()> {
+        self.output.write_all(line)
+    }
+
+    /// The thread calls this whenever it has emptied its queue.
+    fn flush(&mut self) -> io::Result<()> {
+        let total = self.dropped.get().map_or(0, ErrorCounter::dropped_lines);
+        let dropped = total - std::mem::replace(&mut self.reported, total);
+        if dropped > 0 {
+            tracing::warn!(dropped, "dropped log lines because an output was blocked");
+        }
+        self.output.flush()
+    }
 }
 
 /// Passes each line to all queues.
@@ -90,5 +120,20 @@ mod tests {
         assert!(lines.by_ref().take(accepted as usize).eq((0..accepted).map(|number| number.to_string())));
         queue.write_all(b"later\n").unwrap();
         assert_eq!(lines.next().unwrap(), "later");
+    }
+
+    #[test]
+    fn dropped_lines_are_reported_once() {
+        let (_never_read, pipe) = io::pipe().unwrap();
+        let (mut queue, _guard) = NonBlockingBuilder::default().buffered_lines_limit(1).finish(pipe);
+        while queue.error_counter().dropped_lines() == 0 {
+            queue.write_all(&[b'x'; 1 << 20]).unwrap();
+        }
+
+        let dropped = Arc::new(OnceLock::from(queue.error_counter()));
+        let mut output = Reporting { output: io::sink(), dropped, reported: 0 };
+        let flush_twice = || (0..2).for_each(|_| output.flush().unwrap());
+        let logged = super::super::tests::capture_lines(tracing::Level::WARN.into(), flush_twice);
+        assert_eq!(logged.iter().map(|line| &line["dropped"]).collect::<Vec<_>>(), [1]);
     }
 }
