@@ -9,7 +9,6 @@
 //! | file        | content                                                       |
 //! |-------------|---------------------------------------------------------------|
 //! | `registry`  | all metrics by name, and the page for Prometheus              |
-//! | `buckets`   | storage of histograms                                         |
 //! | `grpc`      | RPCs: started, finished by code, messages, duration           |
 //! | `disk`      | writes of the log and the store                               |
 //! | `consensus` | leaders, applied entries, responses of other members          |
@@ -23,7 +22,6 @@
 //! | `slow`      | limits the log lines about slow operations                    |
 
 mod backups;
-mod buckets;
 mod changes;
 mod consensus;
 mod disk;
@@ -31,6 +29,7 @@ mod grpc;
 mod leases;
 mod process;
 mod quota;
+mod recent_calls;
 mod recent_syncs;
 mod registry;
 mod requests;
@@ -43,7 +42,6 @@ use std::time::{Duration, Instant};
 pub use ::metrics::{Counter, Gauge, Histogram};
 
 pub use backups::Backups;
-pub use buckets::Snapshot;
 pub use changes::Changes;
 pub use consensus::{Apply, Leaders, Peer, PeerFamily};
 pub use disk::Disk;
@@ -51,6 +49,7 @@ pub use grpc::{Grpc, Measurement};
 pub use leases::Leases;
 pub use process::Process;
 pub use quota::Quota;
+pub use recent_calls::{Calls, RecentCalls};
 pub use registry::{CONTENT_TYPE, Descriptor, Labels, Registry};
 pub use requests::Requests;
 pub use responses::Responses;

@@ -49,6 +49,7 @@ use store::StoreMetrics;
 
 /// Time for which a page waits for other members, so that one that hangs cannot fail the scrape.
 const PROBE_PATIENCE: Duration = Duration::from_millis(200);
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Builds pages on request, one at a time.
 pub struct Scrape {
@@ -115,6 +116,23 @@ impl Scrape {
             &[("code", "200")],
         );
         Scrape { problems, collectors: Arc::new(Mutex::new(collectors)), registry, served }
+    }
+
+    /// Observes this member and keeps the histograms small until `stop` completes, so that neither
+    /// depends on requests.
+    pub async fn run_until(self: Arc<Self>, stop: impl Future<Output = ()>) {
+        let upkeep = async {
+            loop {
+                tokio::time::sleep(UPKEEP_INTERVAL).await;
+                let registry = self.registry.clone();
+                let _ = simulation::blocking(move || registry.run_upkeep()).await;
+            }
+        };
+        tokio::select! {
+            () = stop => {}
+            () = upkeep => {}
+            () = self.problems.sample() => {}
+        }
     }
 
     /// Renders the few metrics of a member whose node does not run yet.

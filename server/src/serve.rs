@@ -200,12 +200,13 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
     let ids = (identity.cluster, identity.member);
     let scrape =
         Scrape::new(&node, &config, ids, registry.clone(), ports.traffic.clone(), tls.metrics(&registry));
+    let scrape = Arc::new(scrape);
     let checks = Checks::new(&config.check_networks, &node, &registry);
     startup.port.open(node.peer_services([checks.service(), scrape.problems.service()]), node.peers.clone());
     startup.listen_to_peers().await?;
 
     let frontend = Frontend {
-        problems: scrape.problems.clone(),
+        scrape: scrape.clone(),
         pages: Arc::new(Pages::new(&node, scrape, &registry)),
         grpc: Arc::new(Grpc::new(&registry, config.warning_unary_request_duration)),
         tokens: security.tokens.clone(),

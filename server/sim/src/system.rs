@@ -10,8 +10,10 @@
 //! Functions that wait are not replaced, so nothing may wait for a time on a simulation thread.
 
 use std::cell::Cell;
+use std::sync::Once;
 use std::time::Duration;
 
+use tenured::metrics::Registry;
 use tenured::runtime::ids::Rng;
 
 /// System time at the start of a simulation.
@@ -34,6 +36,9 @@ pub fn set_seed(seed: u64) {
 /// Sets the simulated time of the current thread. After the first call, the thread's system clocks
 /// return simulated time.
 pub fn set_now(elapsed_ms: u64) {
+    // The first registry of metrics calibrates a clock, which would never end if the time stood still.
+    static CALIBRATION: Once = Once::new();
+    CALIBRATION.call_once(|| drop(Registry::default()));
     ELAPSED.set(Some(Duration::from_millis(elapsed_ms)));
 }
 

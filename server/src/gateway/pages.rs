@@ -27,7 +27,7 @@ pub struct Pages {
     is_learner: Arc<AtomicBool>,
     readiness: Readiness,
     discovery: Discovery,
-    scrape: Scrape,
+    scrape: Arc<Scrape>,
     healthy: Counter,
     unhealthy: Counter,
 }
@@ -69,7 +69,7 @@ const READINESS_CHECKS: &[Check] = &[
 
 impl Pages {
     /// Creates the monitoring endpoints and registers their counters. `scrape` renders `/metrics`.
-    pub fn new(node: &Node, scrape: Scrape, registry: &Registry) -> Pages {
+    pub fn new(node: &Node, scrape: Arc<Scrape>, registry: &Registry) -> Pages {
         Pages {
             scrape,
             healthy: registry.counter(("etcd_server_health_success", "Successful /health checks."), &[]),

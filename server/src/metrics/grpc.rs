@@ -4,26 +4,33 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ::metrics::HistogramFn;
 use tenure_proto::GRPC_CODES;
 use tonic::Code;
 
-use super::buckets::{Buckets, Snapshot};
-use super::{Counter, Registry, SlowLog, Stopwatch};
+use super::{Calls, Counter, Histogram, RecentCalls, Registry, SlowLog, Stopwatch};
 use crate::methods::{Method, Rpc};
 
-/// The series of all RPCs, in the order of [`Rpc::ALL`].
-pub struct Grpc(Vec<Arc<Series>>);
+pub struct Grpc {
+    /// In the order of [`Rpc::ALL`].
+    series: Vec<Arc<Series>>,
+    prompt: Arc<Prompt>,
+}
+
+/// Shared by the unary methods, except those that wait on purpose.
+struct Prompt {
+    /// Limits the warnings about slow calls.
+    slow: SlowLog,
+    recent: RecentCalls,
+}
 
 struct Series {
     rpc: Rpc,
-    /// Limits the warnings about slow calls; `None` for methods without such warnings.
-    slow: Option<Arc<SlowLog>>,
+    prompt: Option<Arc<Prompt>>,
     started: Counter,
     received: Counter,
     sent: Counter,
     handled: [Counter; GRPC_CODES.len()],
-    duration: Arc<Buckets>,
+    duration: Histogram,
     /// etcd's own counter for such calls, if it has one.
     etcd_counter: Counter,
 }
@@ -31,12 +38,13 @@ struct Series {
 impl Grpc {
     /// Creates the metrics. Unary calls slower than `slow` cause a warning.
     pub fn new(registry: &Registry, slow: Duration) -> Grpc {
-        let slow = Arc::new(SlowLog::new(slow));
-        Grpc(Rpc::ALL.iter().map(|rpc| Arc::new(Series::new(registry, *rpc, &slow))).collect())
+        let prompt = Arc::new(Prompt { slow: SlowLog::new(slow), recent: RecentCalls::default() });
+        let series = Rpc::ALL.iter().map(|rpc| Arc::new(Series::new(registry, *rpc, &prompt))).collect();
+        Grpc { series, prompt }
     }
 
     pub fn start(&self, rpc: Rpc) -> Measurement {
-        let series = self.0[rpc as usize].clone();
+        let series = self.series[rpc as usize].clone();
         series.started.increment(1);
         series.etcd_counter.increment(1);
         // A single request is counted here. Streamed messages are counted as they arrive.
@@ -48,13 +56,12 @@ impl Grpc {
 
     /// Counts messages of a client stream.
     pub fn received(&self, rpc: Rpc, messages: usize) {
-        self.0[rpc as usize].received.increment(messages as u64);
+        self.series[rpc as usize].received.increment(messages as u64);
     }
 
-    /// Returns the durations of all completed unary calls, except those that wait on purpose.
-    pub fn prompt_calls(&self) -> Snapshot {
-        let prompt = self.0.iter().filter(|series| Method::of(series.rpc).is_prompt());
-        prompt.map(|series| series.duration.read()).reduce(Snapshot::plus).unwrap_or_default()
+    /// Returns the unary calls since the previous call of this method, except those that wait on purpose.
+    pub fn take_prompt_calls(&self) -> Calls {
+        self.prompt.recent.take()
     }
 }
 
@@ -72,7 +79,7 @@ fn etcd_request_counter(registry: &Registry, rpc: Rpc) -> Counter {
 }
 
 impl Series {
-    fn new(registry: &Registry, rpc: Rpc, slow: &Arc<SlowLog>) -> Series {
+    fn new(registry: &Registry, rpc: Rpc, prompt: &Arc<Prompt>) -> Series {
         let signature = rpc.signature();
         let kind = match (signature.client_streaming, signature.server_streaming) {
             (false, false) => "unary",
@@ -91,12 +98,12 @@ impl Series {
 
         Series {
             rpc,
-            slow: Method::of(rpc).is_prompt().then(|| slow.clone()),
+            prompt: Method::of(rpc).is_prompt().then(|| prompt.clone()),
             started: counter("grpc_server_started_total", "RPCs started."),
             received: counter("grpc_server_msg_received_total", "Messages received."),
             sent: counter("grpc_server_msg_sent_total", "Messages sent."),
             handled: GRPC_CODES.map(handled),
-            duration: registry.buckets(
+            duration: registry.histogram(
                 ("grpc_server_handling_seconds", "Duration of RPCs; for streams, until the stream ends."),
                 &labels,
             ),
@@ -104,11 +111,12 @@ impl Series {
         }
     }
 
-    /// Logs a rate-limited warning if a call was slow and the method has a slow log. `code` is the
+    /// Records a call of a prompt method, and logs a rate-limited warning if it was slow. `code` is the
     /// number of the call's gRPC status code.
-    fn warn_if_slow(&self, elapsed: Duration, code: usize) {
-        if let Some(slow) = &self.slow
-            && slow.is_slow(elapsed)
+    fn record_prompt(&self, elapsed: Duration, code: usize) {
+        let Some(Prompt { slow, recent }) = self.prompt.as_deref() else { return };
+        recent.record(elapsed.as_secs_f64());
+        if slow.is_slow(elapsed)
             && let Some(suppressed) = slow.try_log()
         {
             // The message matches etcd's, because operators search their logs for it.
@@ -147,7 +155,7 @@ impl Drop for Measurement {
         let elapsed = self.stopwatch.elapsed();
         self.series.handled[self.code as usize].increment(1);
         self.series.duration.record(elapsed.as_secs_f64());
-        self.series.warn_if_slow(elapsed, self.code as usize);
+        self.series.record_prompt(elapsed, self.code as usize);
 
         // A single response is counted here. Streamed messages are counted as they are sent.
         if self.code == Code::Ok && !self.series.rpc.signature().server_streaming {

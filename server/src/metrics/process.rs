@@ -1,6 +1,7 @@
 //! Operating system statistics of this process, with the names that Prometheus' client
 //! libraries use. Read when the metrics are requested. Memory and open files come from `/proc` and
-//! stay 0 on systems other than Linux.
+//! stay 0 on systems other than Linux. The crate `metrics-process` would make libclang a prerequisite
+//! of the builds for macOS.
 
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};

@@ -92,12 +92,9 @@ impl Problems {
         ServiceEntry::new(FactsServer::from_arc(self.members.clone()))
     }
 
-    /// Observes this member and its links until `stop` completes.
-    pub async fn sample_until(self: Arc<Self>, stop: impl Future<Output = ()>) {
-        tokio::select! {
-            () = stop => {}
-            () = self.members.observer.clone().sample() => {}
-        }
+    /// Observes this member and its links. Never returns.
+    pub(super) async fn sample(&self) {
+        self.members.observer.clone().sample().await;
     }
 
     /// Records that the authenticated `user` lacks the permission to stand in `election`.

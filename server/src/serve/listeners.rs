@@ -21,7 +21,7 @@ use crate::metrics::{Grpc, Requests};
 use crate::node::Node;
 use crate::process::readiness::Readiness;
 use crate::runtime::ids::Rng;
-use crate::scrape::Problems;
+use crate::scrape::Scrape;
 use crate::transport::authority::AuthorityFix;
 use crate::transport::net::listener;
 use crate::transport::tls::{Acceptor, Schemes, TlsSocket};
@@ -48,7 +48,7 @@ pub struct Frontend {
     pub tokens: Arc<Tokens>,
     pub audit: Option<Arc<api::Audit>>,
     pub checks: CheckResults,
-    pub problems: Arc<Problems>,
+    pub scrape: Arc<Scrape>,
 }
 
 /// The services behind the client listeners and the metrics listeners. Until [`open_services`],
@@ -115,8 +115,9 @@ pub fn open_services(
     let passwords = Passwords::new(config.auth.bcrypt_cost, &mut Rng::from_system());
     let credentials = api::Credentials::new(node, passwords, frontend.tokens);
 
-    let Frontend { pages, grpc, audit, checks, problems, .. } = frontend;
-    servers.spawn(problems.clone().sample_until(stopped(stopping.clone())));
+    let Frontend { pages, grpc, audit, checks, scrape, .. } = frontend;
+    let problems = scrape.problems.clone();
+    servers.spawn(scrape.run_until(stopped(stopping.clone())));
     let monitor = Arc::new(Monitor::new(node, grpc.clone(), problems.clone()));
     let parts = api::Parts {
         budget,

@@ -111,7 +111,7 @@ impl ClientPort {
             };
             tokio::join!(
                 transport::serve(connections, Arc::default(), service, limits, stopped()),
-                scrape.problems.sample_until(stopped()),
+                Arc::new(scrape).run_until(stopped()),
                 checks.run_until(stopped()),
             );
         }

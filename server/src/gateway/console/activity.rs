@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use serde_json::{Value, json};
 
-use crate::metrics::Snapshot;
+use crate::metrics::Calls;
 
 /// Number of samples; 15 minutes at the monitor's interval.
 const SAMPLES_MAX: usize = 180;
@@ -46,10 +46,10 @@ struct Mark {
 
 impl Activity {
     /// Records the `calls` that were completed in the last `interval_ms`, and the size of the data.
-    pub fn record_sample(&mut self, unix_ms: u64, interval_ms: u64, calls: &Snapshot, data_bytes: u64) {
+    pub fn record_sample(&mut self, unix_ms: u64, interval_ms: u64, calls: &Calls, data_bytes: u64) {
         let sample = Sample {
             unix_ms,
-            requests_per_s: calls.count as f64 * 1_000.0 / interval_ms.max(1) as f64,
+            requests_per_s: calls.count() as f64 * 1_000.0 / interval_ms.max(1) as f64,
             median_s: calls.quantile(0.5),
             p99_s: calls.quantile(0.99),
             data_bytes,
@@ -133,16 +133,16 @@ mod tests {
 
     #[test]
     fn activity_sample_covers_only_its_interval() {
-        let earlier = Snapshot { cumulative: vec![(1.0, 500), (2.0, 500)], count: 500, sum: 0.0 };
-        let later = Snapshot { cumulative: vec![(1.0, 500), (2.0, 590)], count: 600, sum: 0.0 };
+        let recent = crate::metrics::RecentCalls::default();
+        (0..100).for_each(|number| recent.record(if number < 90 { 0.75 } else { 11.0 }));
         let mut activity = Activity::default();
-        activity.record_sample(7, 5_000, &later.clone().since(&earlier), 42);
-        activity.record_sample(8, 5_000, &later.clone().since(&later), 42);
+        activity.record_sample(7, 5_000, &recent.take(), 42);
+        activity.record_sample(8, 5_000, &recent.take(), 42);
 
         let samples = &activity.to_json()["samples"];
         assert_eq!(samples[0]["requests_per_s"], 20.0);
-        assert_eq!(samples[0]["median_s"], 1.0 + 50.0 / 90.0);
-        assert_eq!(samples[0]["p99_s"], 2.0, "limited to the highest bound");
+        assert_eq!(samples[0]["median_s"], 0.5 + 25.0 / 90.0);
+        assert_eq!(samples[0]["p99_s"], 10.0, "limited to the highest bound");
         assert_eq!(samples[1]["median_s"], Value::Null);
     }
 }

@@ -95,15 +95,11 @@ impl Monitor {
 
     /// Samples the requests and the size of the data every [`SAMPLE_INTERVAL_MS`]. Never returns.
     async fn record_samples(&self) {
-        let mut previous = self.grpc.prompt_calls();
         loop {
             let started_ms = self.clock.now_ms();
             tokio::time::sleep(Duration::from_millis(SAMPLE_INTERVAL_MS)).await;
 
-            let total = self.grpc.prompt_calls();
-            let calls = total.clone().since(&previous);
-            previous = total;
-
+            let calls = self.grpc.take_prompt_calls();
             let interval_ms = self.clock.now_ms() - started_ms;
             let data_bytes = DatabaseSize::of(&self.view.machine()).total;
             self.activity.lock().record_sample(self.clock.unix_ms(), interval_ms, &calls, data_bytes);
