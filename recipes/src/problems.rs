@@ -4,11 +4,9 @@
 pub mod clocks;
 mod codes;
 mod elections;
-mod facts;
 mod forecast;
 mod locks;
 pub mod members;
-mod metrics;
 mod refusals;
 mod services;
 
@@ -26,10 +24,8 @@ use crate::layout::{ElectionKey, InstanceKey, InternalKey, LockKey, RegistryKey,
 use crate::registry::{DEPARTURES_MAX, FAILURES_KEPT};
 pub use codes::{Code, Kind, Severity};
 use elections::Elections;
-pub use facts::Facts;
 pub use forecast::Forecast;
 use locks::Locks;
-pub use metrics::Metrics;
 pub use refusals::Refusals;
 use services::Services;
 
@@ -37,6 +33,8 @@ use services::Services;
 const PATIENCE_MS: i64 = 600_000;
 /// Time within which failures count as repeated.
 const REPEAT_WINDOW_MS: i64 = 900_000;
+/// Length to which the name of a user is cut.
+pub const USER_CHARS_MAX: usize = 128;
 
 /// A problem. The order is that of urgency.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

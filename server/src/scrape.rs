@@ -30,6 +30,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tenure_data::ids::{ClusterId, MemberId};
+use tenure_proto::internal::MemberFacts;
+use tenure_recipes::problems::members::LIMITS;
 use tokio::sync::Mutex;
 
 use crate::config::Config;
@@ -66,7 +68,7 @@ struct Collectors {
     process: Process,
 }
 
-/// The metrics that the members' rules examine. Each list of problems updates them.
+/// The sources of this member's facts. Reading them also updates their metrics.
 struct FactMetrics {
     member: MemberMetrics,
     identity: IdentityMetrics,
@@ -76,12 +78,14 @@ struct FactMetrics {
 }
 
 impl FactMetrics {
-    fn update(&self) {
-        self.member.update();
-        self.identity.update();
-        self.store.update();
-        self.disks.update();
-        self.certificates.update();
+    fn read(&self, now_ms: u64) -> MemberFacts {
+        let mut facts = MemberFacts::default();
+        self.member.update(&mut facts);
+        self.identity.update(&mut facts);
+        self.store.update(&mut facts);
+        self.disks.update(&mut facts);
+        self.certificates.update(&mut facts, now_ms);
+        facts
     }
 }
 
@@ -97,7 +101,7 @@ impl Scrape {
     ) -> Scrape {
         let started_unix_ms = node.clock.unix_ms().saturating_sub(node.clock.now_ms());
         let facts = FactMetrics {
-            member: MemberMetrics::new(node, cluster, member, &registry),
+            member: MemberMetrics::new(node, (cluster, member), started_unix_ms, &registry),
             identity: IdentityMetrics::new(node, config, &registry),
             store: StoreMetrics::new(node, &registry),
             disks: DiskMetrics::new(config, registry.clone(), node.meters.clone()),
@@ -144,7 +148,7 @@ impl Scrape {
 
     /// Collects the metrics and renders the `/metrics` page. Returns `None` during shutdown.
     pub async fn page(&self) -> Option<String> {
-        let report = self.problems.report(PROBE_PATIENCE).await?;
+        let report = self.problems.report(&LIMITS, PROBE_PATIENCE).await?;
 
         // An owned guard, because the blocking task keeps running if the request is cancelled.
         let collectors = self.collectors.clone().lock_owned().await;

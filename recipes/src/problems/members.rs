@@ -1,22 +1,22 @@
-//! The rules for the members and the cluster. The server and `tenure doctor` gather the facts, each
-//! in its own way, and both apply these rules.
+//! The rules for the members and the cluster.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use tenure_proto::etcdserverpb::{AlarmMember, AlarmType};
+use tenure_proto::internal::certificate_expiry::Owner;
+use tenure_proto::internal::{CertificateExpiry, DiskSpace, MemberFacts};
+use tenure_proto::tenure::v1::ProblemLimits;
 
-use super::facts::{Certificate, Disk, Owner};
-use super::{Code, Facts, Problem, REPEAT_WINDOW_MS, within};
+use super::{Code, Problem, REPEAT_WINDOW_MS, within};
 
 const QUOTA_WARNING_PERCENT: f64 = 80.0;
 const QUOTA_ERROR_PERCENT: f64 = 95.0;
-/// Share of a file system above which its free space is never reported. It is twice the share that
+/// Free space above this fraction of a file system is never reported. It is twice the share that
 /// scheduled backups leave.
-const DISK_FREE_SHARE: f64 = 0.2;
+const DISK_FREE_DIVISOR: u64 = 5;
 /// Even while space is reclaimed, a store stays below this multiple of its data, plus the constant.
-const FILES_FACTOR: f64 = 3.0;
-const FILES_BYTES: f64 = (1 << 30) as f64;
+const FILES_FACTOR: u64 = 3;
+const FILES_BYTES: u64 = 1 << 30;
 /// Time for which a pending write must have waited to count as stalled, in seconds.
 pub const STALL_S: f64 = 2.0;
 /// Remaining validity below which a certificate is an error, in seconds.
@@ -28,25 +28,14 @@ const ROTATE_CA: &str = "replace the CA, in a bundle with `tenure secure --rotat
 const WAIT_FOR_COPY: &str =
     "let it copy the data, which a restart would begin anew; its log and its /readyz say what it waits for";
 
-/// The limits that flags of `tenure doctor` can change. A minimum or an age of 0 disables its rule.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Thresholds {
-    pub lag_max: u64,
-    pub fsync_max: Duration,
-    pub disk_bytes_min: u64,
-    pub backup_age_max: Duration,
-    pub validity_min: Duration,
-}
-
-impl Thresholds {
-    pub const DEFAULT: Thresholds = Thresholds {
-        lag_max: 5_000,
-        fsync_max: Duration::from_millis(100),
-        disk_bytes_min: 10 << 30,
-        backup_age_max: Duration::from_hours(26),
-        validity_min: Duration::from_hours(720),
-    };
-}
+/// The limits, unless a request has its own.
+pub const LIMITS: ProblemLimits = ProblemLimits {
+    max_lag: 5_000,
+    max_fsync_s: 0.1,
+    min_disk_space: 10 << 30,
+    max_backup_age_s: 26.0 * 3_600.0,
+    min_validity_s: 720.0 * 3_600.0,
+};
 
 /// A listed member, and what is known about it.
 #[derive(Default)]
@@ -58,7 +47,9 @@ pub struct Member {
     pub is_learner: bool,
     /// Its applied index, which must be read at about the same time as those of the others.
     pub applied: Option<u64>,
-    pub facts: Facts,
+    pub has_sent_facts: bool,
+    /// The defaults cause no problem.
+    pub facts: MemberFacts,
 }
 
 /// The codes that [`examine`] decides.
@@ -82,24 +73,29 @@ pub const CODES: [Code; 16] = [
 ];
 
 /// Returns the problems of a cluster, the most urgent first.
-pub fn examine(members: &[Member], alarms: &[AlarmMember], limits: &Thresholds, now_s: f64) -> Vec<Problem> {
+pub fn examine(
+    members: &[Member],
+    alarms: &[AlarmMember],
+    limits: &ProblemLimits,
+    now_s: f64,
+) -> Vec<Problem> {
     let mut problems = Vec::from_iter(alarms.iter().filter_map(|alarm| of_alarm(alarm, members)));
     problems.extend(low_space(members));
     problems.extend(even_voters(members));
     problems.extend(mixed_versions(members));
-    problems.extend(old_backup(members, limits.backup_age_max, now_s));
+    problems.extend(old_backup(members, limits.max_backup_age_s, now_s));
     problems.extend(stale_initial_cluster(members));
 
     let applied_max = members.iter().filter_map(|member| member.applied).max().unwrap_or(0);
     for member in members {
-        let is_called = members.iter().any(|other| other.facts.connections.get(&member.id) == Some(&true));
-        problems.extend(member.progress(is_called, applied_max, limits.lag_max));
+        let is_called = members.iter().any(|other| other.facts.connected.contains(&member.id));
+        problems.extend(member.progress(is_called, applied_max, limits.max_lag));
         problems.extend(member.stale_peer_urls());
         problems.extend(member.foreign_cluster());
-        problems.extend(member.slow_disk(limits.fsync_max));
-        problems.extend(member.full_disks(limits.disk_bytes_min));
+        problems.extend(member.slow_disk(limits.max_fsync_s));
+        problems.extend(member.full_disks(limits.min_disk_space));
         problems.extend(member.unreclaimed_space());
-        problems.extend(member.expiring_certificates(limits.validity_min, now_s));
+        problems.extend(member.expiring_certificates(limits.min_validity_s, now_s));
         problems.extend(member.legacy_login(now_s));
     }
     problems.sort();
@@ -113,12 +109,22 @@ pub fn label(id: u64, name: &str) -> String {
 }
 
 /// Describes the facts that members have left out, for which [`examine`] has skipped rules.
-pub fn describe_missing(members: &[Member]) -> Option<String> {
-    let lacking = members.iter().filter(|member| !member.facts.missing.is_empty());
-    let gaps: Vec<String> = lacking
-        .map(|member| format!("{} does not report {}", member.label(), member.facts.missing.join(", ")))
-        .collect();
-    (!gaps.is_empty()).then(|| gaps.join("; "))
+pub fn describe_missing(members: &[Member]) -> impl Iterator<Item = String> {
+    members.iter().filter(|member| member.has_sent_facts).filter_map(|member| {
+        let gap = if member.facts.version.is_empty() {
+            "is of an earlier version, so only its own list has all its problems"
+        } else {
+            member.facts.lacks_a_disk.then_some("cannot read the free space of its disk")?
+        };
+        Some(format!("{} {gap}", member.label()))
+    })
+}
+
+/// Returns the bytes that count against a member's quota for good, and the quota, if it has one.
+pub fn quota_use(facts: &MemberFacts) -> Option<(u64, u64)> {
+    // History that the member compacts when it is full cannot exhaust the quota.
+    let used = if facts.compacts_when_full { facts.live_bytes } else { facts.data_bytes };
+    (facts.quota_bytes > 0).then_some((used, facts.quota_bytes))
 }
 
 fn of_alarm(alarm: &AlarmMember, members: &[Member]) -> Option<Problem> {
@@ -136,14 +142,16 @@ fn of_alarm(alarm: &AlarmMember, members: &[Member]) -> Option<Problem> {
 
 fn low_space(members: &[Member]) -> Option<Problem> {
     // The size is the same on all members, but their quotas can differ.
-    let uses = members.iter().filter_map(|member| Some((member, member.facts.quota_use()?)));
-    let (member, (used, quota)) = uses.min_by_key(|(_, (_, quota))| *quota as u64)?;
-    let percent = (100.0 * used / quota).floor();
+    let uses = members.iter().filter_map(|member| Some((member, quota_use(&member.facts)?)));
+    let (member, (used, quota)) = uses.min_by_key(|(_, (_, quota))| *quota)?;
+    let percent = (100.0 * used as f64 / quota as f64).floor();
 
-    let live = member.facts.live_bytes;
-    let live = live.map(|bytes| format!("; current values use {}", size(bytes))).unwrap_or_default();
-    let predicate =
-        format!("uses {percent} % of the quota of member {} ({}){live}", member.label(), size(quota));
+    let predicate = format!(
+        "uses {percent} % of the quota of member {} ({}); current values use {}",
+        member.label(),
+        size(quota),
+        size(member.facts.live_bytes)
+    );
     let problem = Problem::new(Code::LowSpace, "", predicate).error_if(percent >= QUOTA_ERROR_PERCENT);
     (percent >= QUOTA_WARNING_PERCENT).then_some(problem)
 }
@@ -160,13 +168,14 @@ fn even_voters(members: &[Member]) -> Option<Problem> {
 fn mixed_versions(members: &[Member]) -> Option<Problem> {
     // Builds with the same version number can still support different feature levels.
     let mut names_by_version: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for member in members {
-        let Some(version) = &member.facts.version else {
-            continue;
+    for member in members.iter().filter(|member| member.has_sent_facts) {
+        let version = match &member.facts {
+            MemberFacts { version, .. } if version.is_empty() => "0.7.0 or earlier".to_owned(),
+            MemberFacts { version, level_supported, .. } => {
+                format!("{version} (feature level {level_supported})")
+            }
         };
-        let level = member.facts.level_supported;
-        let level = level.map(|level| format!(" (feature level {level})")).unwrap_or_default();
-        names_by_version.entry(format!("{version}{level}")).or_default().push(member.label());
+        names_by_version.entry(version).or_default().push(member.label());
     }
 
     let groups: Vec<_> = names_by_version
@@ -177,22 +186,23 @@ fn mixed_versions(members: &[Member]) -> Option<Problem> {
     (groups.len() > 1).then(|| Problem::new(Code::MixedVersions, "", predicate))
 }
 
-/// A member knows only the backups since its start, and one without metrics may have sent any.
-fn old_backup(members: &[Member], age_max: Duration, now_s: f64) -> Option<Problem> {
-    let possible_s = |Member { facts, .. }: &Member| Some(facts.last_backup_s?.max(facts.started_s?));
+/// A member knows only the backups since its start, and one without facts may have sent any.
+fn old_backup(members: &[Member], age_max_s: f64, now_s: f64) -> Option<Problem> {
+    let possible_s = |Member { facts, .. }: &Member| {
+        (!facts.version.is_empty()).then_some(facts.last_backup_s.max(facts.started_s))
+    };
     let all_s: Vec<f64> = members.iter().map(possible_s).collect::<Option<_>>()?;
     let age_s = now_s - all_s.into_iter().reduce(f64::max)?;
 
     let predicate = format!("has had no backup stored for {:.0} hours", age_s / 3_600.0);
-    (!age_max.is_zero() && age_s > age_max.as_secs_f64())
-        .then(|| Problem::new(Code::OldBackup, "", predicate))
+    (age_max_s > 0.0 && age_s > age_max_s).then(|| Problem::new(Code::OldBackup, "", predicate))
 }
 
 /// Beside stale peer URLs, the cluster's own list may be the wrong one.
 fn stale_initial_cluster(members: &[Member]) -> Option<Problem> {
-    let stale = members.iter().filter(|member| member.facts.has_stale_initial_cluster == Some(true));
+    let stale = members.iter().filter(|member| member.facts.has_stale_initial_cluster);
     let names: Vec<String> = stale.map(Member::label).collect();
-    if names.is_empty() || members.iter().any(|member| member.facts.has_stale_peer_urls == Some(true)) {
+    if names.is_empty() || members.iter().any(|member| member.facts.has_stale_peer_urls) {
         return None;
     }
 
@@ -228,18 +238,18 @@ impl Member {
         }
 
         // A member that is cut off does not know how much has been committed.
-        let lag = self.applied.map(|applied| applied_max - applied).max(self.facts.unapplied)?;
+        let lag = self.applied.map_or(0, |applied| applied_max - applied).max(self.facts.unapplied);
         (lag > lag_max).then(|| self.problem(Code::MemberLagging, format!("is {lag} log entries behind")))
     }
 
     fn stale_peer_urls(&self) -> Option<Problem> {
         let urls = self.peer_urls.join(",");
         let predicate = format!("is called at {urls}, which is not its --initial-advertise-peer-urls");
-        self.facts.has_stale_peer_urls?.then(|| self.problem(Code::StalePeerUrls, predicate))
+        self.facts.has_stale_peer_urls.then(|| self.problem(Code::StalePeerUrls, predicate))
     }
 
     fn foreign_cluster(&self) -> Option<Problem> {
-        let caller = match (self.facts.is_called_by_predecessor?, self.facts.is_called_by_other_cluster?) {
+        let caller = match (self.facts.is_called_by_predecessor, self.facts.is_called_by_other_cluster) {
             (true, _) => "the cluster from which this one was recovered",
             (false, true) => "another cluster",
             (false, false) => return None,
@@ -248,49 +258,50 @@ impl Member {
         Some(self.problem(Code::ForeignCluster, predicate))
     }
 
-    fn slow_disk(&self, fsync_max: Duration) -> Option<Problem> {
-        if let Some(waited_s) = self.facts.disk_wait_s.filter(|waited_s| *waited_s >= STALL_S) {
+    fn slow_disk(&self, fsync_max_s: f64) -> Option<Problem> {
+        let waited_s = self.facts.disk_wait_s;
+        if waited_s >= STALL_S {
             let predicate = format!("has been waiting for its disk for {waited_s:.0} s");
             return Some(self.problem(Code::SlowDisk, predicate).error_if(true));
         }
 
-        let average_s = self.facts.fsync_s?;
+        let average_s = self.facts.fsync_s;
         let predicate = format!("has a slow disk: an fsync takes {:.1} ms on average", average_s * 1e3);
-        (average_s > fsync_max.as_secs_f64()).then(|| self.problem(Code::SlowDisk, predicate))
+        (average_s > fsync_max_s).then(|| self.problem(Code::SlowDisk, predicate))
     }
 
     /// A disk is low below both `bytes_min` and its share, and in error below a quarter of that.
     fn full_disks(&self, bytes_min: u64) -> impl Iterator<Item = Problem> {
-        self.facts.disks.iter().flatten().filter_map(move |disk| {
-            let Disk { directory, free_bytes: free, capacity_bytes: capacity } = *disk;
-            let limit = (capacity * DISK_FREE_SHARE).min(bytes_min as f64);
+        self.facts.disks.iter().filter_map(move |disk| {
+            let DiskSpace { ref directory, free_bytes: free, capacity_bytes: capacity } = *disk;
+            let limit = (capacity / DISK_FREE_DIVISOR).min(bytes_min);
             let predicate = format!("has {} of {} left on its {directory} disk", size(free), size(capacity));
-            (free < limit).then(|| self.problem(Code::LowDiskSpace, predicate).error_if(free < limit / 4.0))
+            (free < limit).then(|| self.problem(Code::LowDiskSpace, predicate).error_if(free < limit / 4))
         })
     }
 
     fn unreclaimed_space(&self) -> Option<Problem> {
-        let files = self.facts.store_file_bytes?;
-        let data = self.facts.data_bytes?;
-        let is_failing = self.facts.is_reclaim_failing == Some(true);
+        let files = self.facts.store_file_bytes;
+        let data = self.facts.data_bytes;
+        let is_failing = self.facts.is_reclaim_failing;
 
         let cause = if is_failing { ", and needs room for a copy to reclaim the rest" } else { "" };
         let predicate = format!("uses {} of disk for {} of data{cause}", size(files), size(data));
-        (is_failing || files > data * FILES_FACTOR + FILES_BYTES)
+        (is_failing || files > data.saturating_mul(FILES_FACTOR).saturating_add(FILES_BYTES))
             .then(|| self.problem(Code::UnreclaimedSpace, predicate))
     }
 
     fn legacy_login(&self, now_s: f64) -> Option<Problem> {
-        let refusal_s = self.facts.last_legacy_refusal_s?;
+        let refusal_s = self.facts.last_legacy_refusal_s;
         let predicate = "has refused a Patroni before 4.1.1, which lists members and renews its lease without \
                          a valid login, so that it cannot start or loses its primary";
         let is_recent = refusal_s > 0.0 && (now_s - refusal_s) * 1e3 < REPEAT_WINDOW_MS as f64;
         is_recent.then(|| self.problem(Code::LegacyLogin, predicate))
     }
 
-    fn expiring_certificates(&self, validity_min: Duration, now_s: f64) -> impl Iterator<Item = Problem> {
-        self.facts.certificates.iter().filter_map(move |Certificate { owner, expiry_s }| {
-            let remaining_s = expiry_s - now_s;
+    fn expiring_certificates(&self, validity_min_s: f64, now_s: f64) -> impl Iterator<Item = Problem> {
+        self.facts.certificates.iter().filter_map(move |CertificateExpiry { owner, expiry_s }| {
+            let remaining_s = *expiry_s as f64 - now_s;
             let state = match remaining_s {
                 ..0.0 => "has expired".to_owned(),
                 _ => format!("expires {}", within(remaining_s as u64 / 3_600)),
@@ -301,52 +312,49 @@ impl Member {
                     self.problem(Code::CertificateExpiry, format!("{subject} certificate that {state}"));
                 problem.error_if(remaining_s < VALIDITY_ERROR_S)
             };
-            let problem = match owner {
-                Owner::Member { port } => about(format!("has a {port}")),
-                Owner::Ca { port } => about(format!("has a {port} CA")).with_remedy(ROTATE_CA),
-                Owner::Caller { user } => Problem {
+            let problem = match owner.as_ref()? {
+                Owner::Member(port) => about(format!("has a {port}")),
+                Owner::Ca(port) => about(format!("has a {port} CA")).with_remedy(ROTATE_CA),
+                Owner::Caller(user) => Problem {
                     user: Some(user.clone()),
                     ..about(format!("is called by the user {user:?} with a"))
                 },
             };
-            (remaining_s < validity_min.as_secs_f64()).then_some(problem)
+            (remaining_s < validity_min_s).then_some(problem)
         })
     }
 }
 
-fn size(bytes: f64) -> String {
-    let kib = bytes / 1_024.0;
+fn size(bytes: u64) -> String {
+    let kib = bytes as f64 / 1_024.0;
     if kib < 1_024.0 { format!("{kib:.1} KiB") } else { format!("{:.0} MiB", kib / 1_024.0) }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Metrics, Severity};
+    use super::super::Severity;
     use super::*;
 
-    fn member(page: &str) -> Member {
-        Member {
-            name: "m1".to_owned(),
-            facts: Facts::from_metrics(&Metrics::parse(page)),
-            ..Member::default()
-        }
+    fn member(facts: MemberFacts) -> Member {
+        let facts = MemberFacts { version: "1".to_owned(), ..facts };
+        Member { name: "m1".to_owned(), has_sent_facts: true, facts, ..Member::default() }
     }
 
-    fn severities(page: &str) -> Vec<Severity> {
-        let problems = examine(&[member(page)], &[], &Thresholds::DEFAULT, 0.0);
+    fn severities(facts: MemberFacts) -> Vec<Severity> {
+        let problems = examine(&[member(facts)], &[], &LIMITS, 0.0);
         assert!(problems.iter().all(|problem| CODES.contains(&problem.code)));
         problems.iter().map(|problem| problem.severity).collect()
     }
 
     #[test]
     fn disk_is_reported_only_if_both_share_and_size_are_low() {
-        let severity = |available_mib: u64, capacity_mib: u64| {
-            severities(&format!(
-                "tenure_disk_available_bytes{{disk=\"wal\"}} {}\ntenure_disk_capacity_bytes{{disk=\"wal\"}} {}",
-                available_mib << 20,
-                capacity_mib << 20
-            ))
-            .pop()
+        let severity = |free_mib: u64, capacity_mib: u64| {
+            let disk = DiskSpace {
+                directory: "log".to_owned(),
+                free_bytes: free_mib << 20,
+                capacity_bytes: capacity_mib << 20,
+            };
+            severities(MemberFacts { disks: vec![disk], ..Default::default() }).pop()
         };
 
         let expected = [None, Some(Severity::Warning), Some(Severity::Error)];
@@ -356,39 +364,31 @@ mod tests {
 
     #[test]
     fn history_does_not_count_if_the_member_compacts_when_full() {
-        let count = |live_bytes: u32, compacts: u8| {
-            severities(&format!(
-                "etcd_mvcc_db_total_size_in_bytes 88\netcd_server_quota_backend_bytes 100\n\
-                 tenure_store_live_bytes {live_bytes}\ntenure_compact_when_full {compacts}"
-            ))
-            .len()
+        let count = |live_bytes, compacts_when_full| {
+            let facts = MemberFacts { data_bytes: 88, quota_bytes: 100, ..Default::default() };
+            severities(MemberFacts { live_bytes, compacts_when_full, ..facts }).len()
         };
-        assert_eq!([count(10, 0), count(10, 1), count(85, 1)], [1, 0, 1]);
+        assert_eq!([count(10, false), count(10, true), count(85, true)], [1, 0, 1]);
     }
 
     #[test]
     fn files_are_reported_beyond_the_peak_or_if_reclaiming_fails() {
-        let count = |files_gib: u64, is_failing: u8| {
-            severities(&format!(
-                "etcd_mvcc_db_total_size_in_bytes 1073741824\ntenure_store_disk_bytes {}\n\
-                 tenure_store_reclaim_failing {is_failing}",
-                files_gib << 30
-            ))
-            .len()
+        let count = |files_gib: u64, is_reclaim_failing| {
+            let facts = MemberFacts { data_bytes: 1 << 30, ..Default::default() };
+            severities(MemberFacts { store_file_bytes: files_gib << 30, is_reclaim_failing, ..facts }).len()
         };
-        assert_eq!([count(4, 0), count(5, 0), count(2, 1)], [0, 1, 1]);
+        assert_eq!([count(4, false), count(5, false), count(2, true)], [0, 1, 1]);
     }
 
     #[test]
     fn disk_is_slow_if_its_recent_fsyncs_are() {
-        let count =
-            |average_s: f64| severities(&format!("tenure_disk_recent_fsync_seconds {average_s}")).len();
+        let count = |fsync_s| severities(MemberFacts { fsync_s, ..Default::default() }).len();
         assert_eq!([count(0.01), count(0.2)], [0, 1]);
     }
 
     #[test]
     fn refusal_of_an_older_patroni_is_reported_for_15_minutes() {
-        let member = member("tenure_legacy_login_refused_timestamp_seconds 1000");
+        let member = member(MemberFacts { last_legacy_refusal_s: 1_000.0, ..Default::default() });
         assert_eq!([1_899.0, 1_900.0].map(|now_s| member.legacy_login(now_s).is_some()), [true, false]);
     }
 
@@ -396,9 +396,7 @@ mod tests {
     fn added_member_does_not_make_the_number_of_voters_even() {
         let codes = |names: [&str; 4]| {
             let members = names.map(|name| Member { name: name.to_owned(), ..Member::default() });
-            Vec::from_iter(
-                examine(&members, &[], &Thresholds::DEFAULT, 0.0).iter().map(|problem| problem.code),
-            )
+            Vec::from_iter(examine(&members, &[], &LIMITS, 0.0).iter().map(|problem| problem.code))
         };
         assert_eq!(codes(["a", "b", "c", ""]), [Code::MemberUnstarted]);
         assert_eq!(codes(["a", "b", "c", "d"]), [Code::EvenVoters]);
@@ -406,25 +404,25 @@ mod tests {
 
     #[test]
     fn member_that_copies_the_data_is_not_to_be_emptied() {
-        let advises_emptying = |applied: Option<u64>, is_connected: u8| {
+        let advises_emptying = |applied: Option<u64>, connected: &[u64]| {
             let members = [
-                member(&format!("tenure_peer_connected{{Remote=\"b\"}} {is_connected}")),
+                member(MemberFacts { connected: connected.to_vec(), ..Default::default() }),
                 Member { id: 0xb, applied, ..Member::default() },
             ];
-            examine(&members, &[], &Thresholds::DEFAULT, 0.0)[0].remedy.contains("empty data directory")
+            examine(&members, &[], &LIMITS, 0.0)[0].remedy.contains("empty data directory")
         };
-        assert!(advises_emptying(None, 0));
-        assert!(!advises_emptying(Some(0), 0) && !advises_emptying(None, 1));
+        assert!(advises_emptying(None, &[]));
+        assert!(!advises_emptying(Some(0), &[]) && !advises_emptying(None, &[0xb]));
     }
 
     #[test]
     fn lag_counts_what_others_have_applied_and_what_the_member_knows() {
         let count = |applied: Option<u64>, unapplied: u64| {
             let members = [
-                Member { applied: Some(6_000), is_learner: true, ..member("") },
-                Member { applied, ..member(&format!("tenure_apply_behind_entries {unapplied}")) },
+                Member { applied: Some(6_000), is_learner: true, ..member(MemberFacts::default()) },
+                Member { applied, ..member(MemberFacts { unapplied, ..Default::default() }) },
             ];
-            examine(&members, &[], &Thresholds::DEFAULT, 0.0).len()
+            examine(&members, &[], &LIMITS, 0.0).len()
         };
         assert_eq!([count(Some(1_000), 5_000), count(None, 0)], [0, 0]);
         assert_eq!([count(Some(999), 0), count(Some(6_000), 5_001)], [1, 1]);
@@ -432,11 +430,22 @@ mod tests {
 
     #[test]
     fn only_an_expiring_ca_is_to_be_rotated() {
-        let advises_rotation = |usage: &str| {
-            let member =
-                member(&format!("tenure_certificate_expiry_timestamp_seconds{{usage=\"{usage}\"}} 9"));
-            examine(&[member], &[], &Thresholds::DEFAULT, 0.0)[0].remedy.contains("--rotate-ca")
+        let advises_rotation = |owner: fn(String) -> Owner| {
+            let certificates = vec![CertificateExpiry { expiry_s: 9, owner: Some(owner("peer".to_owned())) }];
+            let member = member(MemberFacts { certificates, ..Default::default() });
+            examine(&[member], &[], &LIMITS, 0.0)[0].remedy.contains("--rotate-ca")
         };
-        assert_eq!(["peer", "peer_ca", "client_ca"].map(advises_rotation), [false, true, true]);
+        assert!(!advises_rotation(Owner::Member) && advises_rotation(Owner::Ca));
+    }
+
+    #[test]
+    fn member_of_an_earlier_version_is_named_and_may_have_sent_a_backup() {
+        let earlier =
+            Member { name: "m2".to_owned(), has_sent_facts: true, is_learner: true, ..Member::default() };
+        let members = [member(MemberFacts::default()), earlier];
+
+        let codes: Vec<_> = examine(&members, &[], &LIMITS, 1e9).iter().map(|problem| problem.code).collect();
+        assert_eq!(codes, [Code::MixedVersions]);
+        assert!(describe_missing(&members).map(|gap| gap.starts_with("m2 is of an earlier")).eq([true]));
     }
 }

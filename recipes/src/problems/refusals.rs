@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use tenure_proto::internal::RefusedCandidate;
 
+use super::USER_CHARS_MAX;
 use super::elections::LEADERLESS_MS;
-use super::facts::USER_CHARS_MAX;
 use crate::check;
 
 /// Time without a refusal that ends a series. A client pauses for at most 5 s, but a load balancer

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Counter, Gauge, Histogram, Registry, SlowLog};
+use super::{Counter, Gauge, Histogram, Readable, Registry, SlowLog};
 
 pub const BATCH_ENTRIES: &str = "tenure_apply_batch_entries";
 
@@ -14,8 +14,8 @@ pub struct Leaders {
     pub failovers: Counter,
     pub handovers: Counter,
     pub unreachable: Gauge,
-    pub log_wait: Gauge,
-    pub store_wait: Gauge,
+    pub log_wait: Readable,
+    pub store_wait: Readable,
 }
 
 impl Leaders {
@@ -44,8 +44,8 @@ impl Leaders {
             failovers: registry.counter(failovers, &[]),
             handovers: registry.counter(handovers, &[]),
             unreachable: registry.gauge(unreachable, &[]),
-            log_wait: registry.gauge(wait, &[("disk", "wal")]),
-            store_wait: registry.gauge(wait, &[("disk", "store")]),
+            log_wait: registry.gauge(wait, &[("disk", "wal")]).into(),
+            store_wait: registry.gauge(wait, &[("disk", "store")]).into(),
         }
     }
 }

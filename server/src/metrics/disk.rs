@@ -6,7 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::recent_syncs::RecentSyncs;
-use super::{Counter, Gauge, Histogram, Registry, Stopwatch};
+use super::{Counter, Histogram, Readable, Registry, Stopwatch};
 
 pub const LOG_BATCH_ENTRIES: &str = "tenure_log_batch_entries";
 
@@ -21,7 +21,7 @@ pub struct Disk {
     store_sync: Histogram,
     stalled: Counter,
     reclaim: Histogram,
-    reclaim_failing: Gauge,
+    pub reclaim_failing: Readable,
 }
 
 impl Disk {
@@ -56,7 +56,7 @@ impl Disk {
                 ),
                 &[],
             ),
-            reclaim_failing: registry.gauge(("tenure_store_reclaim_failing", "1 while the disk space of compacted records cannot be reclaimed, usually for lack of space."), &[]),
+            reclaim_failing: registry.gauge(("tenure_store_reclaim_failing", "1 while the disk space of compacted records cannot be reclaimed, usually for lack of space."), &[]).into(),
             reclaim: registry.histogram(
                 (
                     "etcd_disk_backend_defrag_duration_seconds",

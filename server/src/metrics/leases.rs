@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tenure_state::Effect;
 
-use super::{Counter, Gauge, Histogram, Registry};
+use super::{Counter, Histogram, Readable, Registry};
 
 pub const TTL: &str = "etcd_debugging_lease_ttl_total";
 pub const LATENESS: &str = "tenure_lease_expiry_lateness_seconds";
@@ -17,7 +17,7 @@ pub struct Leases {
     renewal_rounds: Counter,
     expired: Counter,
     lateness: Histogram,
-    pub last_legacy_refusal: Gauge,
+    pub last_legacy_refusal: Readable,
 }
 
 impl Leases {
@@ -49,7 +49,7 @@ impl Leases {
                     "Unix time at which this member last refused a renewal or the list of members to a Patroni before 4.1.1 without a valid login; 0 if never since its start.",
                 ),
                 &[],
-            ),
+            ).into(),
         }
     }
 

@@ -235,8 +235,8 @@ impl Monitor {
 
     /// Updates the disk metrics and `self.stalled`, and logs when a stall begins or ends.
     fn report_disks(&mut self, disks: &DiskReport) {
-        self.parts.meters.log_wait.set(Duration::from_millis(disks.log_wait_ms));
-        self.parts.meters.store_wait.set(Duration::from_millis(disks.store_wait_ms));
+        self.parts.meters.log_wait.set(disks.log_wait_ms as f64 / 1e3);
+        self.parts.meters.store_wait.set(disks.store_wait_ms as f64 / 1e3);
 
         let stalled = Disk::stalled(disks, self.election_ms);
         let previous = std::mem::replace(&mut self.stalled, stalled);

@@ -2,6 +2,10 @@
 
 use std::sync::Arc;
 
+use tenure_proto::internal::certificate_expiry::Owner;
+use tenure_proto::internal::{CertificateExpiry, MemberFacts};
+use tenure_recipes::problems::USER_CHARS_MAX;
+
 use crate::metrics::Registry;
 use crate::transport::net::PeerTls;
 use crate::transport::tls::{Acceptor, Expiry};
@@ -13,36 +17,36 @@ pub struct CertificateMetrics {
 }
 
 impl CertificateMetrics {
-    /// Returns the usage and the expiry, in Unix seconds, of each kind of certificate that is
-    /// configured. Reads renewed files first.
-    fn expiries(&self) -> impl Iterator<Item = (&'static str, i64)> {
-        let mut expiries = Vec::new();
-        if let Some(clients) = &self.clients {
-            let Expiry { certificate, ca } = clients.expiry();
-            expiries.extend([("client", certificate), ("client_ca", ca)]);
-        }
-
-        if let Some(peers) = &self.peers {
+    /// Returns the port and the expiries of its certificates. Reads renewed files first.
+    fn expiries(&self) -> impl Iterator<Item = (&'static str, Expiry)> {
+        let peers = self.peers.as_ref().map(|peers| {
             // A member may call others with a second certificate.
             let Expiry { certificate, ca } = peers.acceptor.expiry();
-            expiries
-                .extend([("peer", certificate.min(peers.connector.expiry().certificate)), ("peer_ca", ca)]);
-        }
-        expiries.into_iter().filter_map(|(usage, expiry)| Some((usage, expiry?)))
+            ("peer", Expiry { certificate: certificate.min(peers.connector.expiry().certificate), ca })
+        });
+        self.clients.iter().map(|clients| ("client", clients.expiry())).chain(peers)
     }
 
-    /// Returns the earliest expiry among the recent callers' certificates, with its user.
-    pub fn earliest_caller(&self, now_ms: u64) -> Option<(i64, String)> {
-        self.clients.as_ref()?.recent_callers.earliest(now_ms)
-    }
-
-    pub fn update(&self) {
+    pub fn update(&self, facts: &mut MemberFacts, now_ms: u64) {
         let descriptor = (
             "tenure_certificate_expiry_timestamp_seconds",
             "Earliest expiry time of the certificates with this usage, in seconds since the Unix epoch.",
         );
-        for (usage, expiry) in self.expiries() {
-            self.registry.gauge(descriptor, &[("usage", usage)]).set(expiry as f64);
+        for (port, Expiry { certificate, ca }) in self.expiries() {
+            let own = (port.to_owned(), Owner::Member(port.to_owned()), certificate);
+            for (usage, owner, expiry_s) in [own, (format!("{port}_ca"), Owner::Ca(port.to_owned()), ca)] {
+                let Some(expiry_s) = expiry_s else { continue };
+                self.registry.gauge(descriptor, &[("usage", &usage)]).set(expiry_s as f64);
+                facts.certificates.push(CertificateExpiry { expiry_s, owner: Some(owner) });
+            }
+        }
+
+        // This stays out of the registry, because its page needs no login.
+        if let Some((expiry_s, user)) =
+            self.clients.as_ref().and_then(|clients| clients.recent_callers.earliest(now_ms))
+        {
+            let owner = Owner::Caller(user.chars().take(USER_CHARS_MAX).collect());
+            facts.certificates.push(CertificateExpiry { expiry_s, owner: Some(owner) });
         }
     }
 }

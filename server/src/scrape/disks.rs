@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use tenure_data::data_dir::LOG_DIR;
 use tenure_disk::usage;
+use tenure_proto::internal::{DiskSpace, MemberFacts};
 
 use crate::config::Config;
 use crate::metrics::{Meters, Registry};
@@ -41,16 +42,22 @@ impl DiskMetrics {
     }
 
     /// Sets the size and speed of the log, and the series of each file system that reports its size.
-    pub fn update(&self) {
+    pub fn update(&self, facts: &mut MemberFacts) {
+        let Meters { disk, leaders, .. } = &*self.meters;
+        facts.log_file_bytes = usage::used_bytes(&self.log_dir);
+        facts.fsync_s = disk.recent_sync().as_secs_f64();
+        facts.disk_wait_s = leaders.log_wait.get().max(leaders.store_wait.get());
+        facts.is_reclaim_failing = disk.reclaim_failing.get() > 0.0;
+
         let log = ("tenure_log_disk_bytes", "Disk space of the Raft log's files, as `du` reports it.");
-        self.registry.gauge(log, &[]).set(usage::used_bytes(&self.log_dir) as f64);
+        self.registry.gauge(log, &[]).set(facts.log_file_bytes as f64);
 
         let recent = (
             "tenure_disk_recent_fsync_seconds",
             "Average duration of the log's fsyncs in the last 20 s, in which each second counts once; 0 if \
              there were too few.",
         );
-        self.registry.gauge(recent, &[]).set(self.meters.disk.recent_sync().as_secs_f64());
+        self.registry.gauge(recent, &[]).set(facts.fsync_s);
 
         let available = (
             "tenure_disk_available_bytes",
@@ -64,6 +71,9 @@ impl DiskMetrics {
             for (descriptor, bytes) in [(available, free), (capacity, total)] {
                 self.registry.gauge(descriptor, &[("disk", disk)]).set(bytes as f64);
             }
+            let directory = if *disk == "wal" { "log" } else { "data" }.to_owned();
+            facts.disks.push(DiskSpace { directory, free_bytes: free, capacity_bytes: total });
         }
+        facts.lacks_a_disk = facts.disks.len() < self.directories.len();
     }
 }

@@ -4,7 +4,7 @@
 use tenure_data::founding::FORCED_FINGERPRINT;
 use tenure_data::ids::ClusterId;
 use tenure_data::urls::Address;
-use tenure_proto::internal::Timeline;
+use tenure_proto::internal::{MemberFacts, Timeline};
 use tenure_state::Member;
 
 use crate::config::Config;
@@ -54,18 +54,23 @@ impl IdentityMetrics {
         }
     }
 
-    pub fn update(&self) {
+    pub fn update(&self, facts: &mut MemberFacts) {
         let source = self.peers.timeline().map(source_of);
         let caller = self.peers.foreign_calls().caller();
-        self.predecessor_calls.set(f64::from(caller.is_some() && caller == source));
-        self.other_calls.set(f64::from(caller.is_some() && caller != source));
+        facts.is_called_by_predecessor = caller.is_some() && caller == source;
+        facts.is_called_by_other_cluster = caller.is_some() && caller != source;
 
         // A new member has no list to compare with until it has caught up.
-        let Some(listed) = self.members.local_address() else { return };
-        self.stale_address.set(f64::from(self.advertised.as_ref().is_some_and(|ours| *ours != listed)));
+        if let Some(listed) = self.members.local_address() {
+            facts.has_stale_peer_urls = self.advertised.as_ref().is_some_and(|ours| *ours != listed);
+            let configured = self.configured.as_deref().unwrap_or(std::slice::from_ref(&listed));
+            facts.has_stale_initial_cluster = !is_current(configured, &self.members.list());
+        }
 
-        let configured = self.configured.as_deref().unwrap_or(std::slice::from_ref(&listed));
-        self.stale_list.set(f64::from(!is_current(configured, &self.members.list())));
+        self.predecessor_calls.set(f64::from(facts.is_called_by_predecessor));
+        self.other_calls.set(f64::from(facts.is_called_by_other_cluster));
+        self.stale_address.set(f64::from(facts.has_stale_peer_urls));
+        self.stale_list.set(f64::from(facts.has_stale_initial_cluster));
     }
 }
 

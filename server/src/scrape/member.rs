@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use tenure_data::ids::{ClusterId, MemberId};
+use tenure_proto::internal::MemberFacts;
 use tenure_state::level::LATEST;
 use tokio::sync::watch::Receiver;
 
 use crate::config::ETCD_COMPATIBILITY_VERSION;
-use crate::metrics::{Counter, Gauge, Registry};
+use crate::metrics::{Counter, Gauge, Meters, Registry};
 use crate::node::{Leases, Levels, Node, Writer};
 use crate::raft::{Consensus, Leadership};
 
@@ -22,6 +23,8 @@ pub struct MemberMetrics {
     writer: Writer,
     leases: Leases,
     levels: Levels,
+    meters: Arc<Meters>,
+    started_unix_ms: u64,
     feature_level: Gauge,
     lease_time_known: Gauge,
     has_leader: Gauge,
@@ -39,7 +42,12 @@ pub struct MemberMetrics {
 }
 
 impl MemberMetrics {
-    pub fn new(node: &Node, cluster: ClusterId, member: MemberId, registry: &Registry) -> MemberMetrics {
+    pub fn new(
+        node: &Node,
+        (cluster, member): (ClusterId, MemberId),
+        started_unix_ms: u64,
+        registry: &Registry,
+    ) -> MemberMetrics {
         register_info_metrics(cluster, member, registry);
 
         let gauge = |name, help| registry.gauge((name, help), &[]);
@@ -57,6 +65,8 @@ impl MemberMetrics {
             writer: node.writer.clone(),
             leases: node.leases.clone(),
             levels: node.levels.clone(),
+            meters: node.meters.clone(),
+            started_unix_ms,
             feature_level: gauge("tenure_feature_level", "Feature level of the cluster."),
             lease_time_known: gauge(
                 "tenure_lease_time_known",
@@ -87,7 +97,7 @@ impl MemberMetrics {
         }
     }
 
-    pub fn update(&self) {
+    pub fn update(&self, facts: &mut MemberFacts) {
         let leadership = *self.leadership.borrow();
         let progress = self.consensus.progress();
 
@@ -109,6 +119,13 @@ impl MemberMetrics {
         self.lease_time_known.set(f64::from(self.leases.record_status().complete));
         self.failed.absolute(self.writer.failures());
         self.dropped_log_lines.absolute(crate::process::logging::dropped_lines());
+
+        facts.version = env!("CARGO_PKG_VERSION").to_owned();
+        facts.level_supported = LATEST;
+        facts.started_s = self.started_unix_ms as f64 / 1e3;
+        facts.last_backup_s = self.meters.backups.last_sent.get();
+        facts.last_legacy_refusal_s = self.meters.leases.last_legacy_refusal.get();
+        facts.unapplied = committed - progress.applied;
     }
 }
 

@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use tenure_grpc::internal::facts_server::FactsServer;
 use tenure_proto::internal::RefusedCandidate;
+use tenure_proto::tenure::v1::ProblemLimits;
 use tenure_recipes::Root;
 use tenure_recipes::census::Census;
 use tenure_recipes::problems::{Code, Kind, Problem, Severity, Survey};
@@ -115,14 +116,14 @@ impl Problems {
 
     /// Returns the current problems, or `None` during shutdown. If other members do not respond
     /// within `patience`, their previous state is reported.
-    pub async fn report(self: &Arc<Self>, patience: Duration) -> Option<Report> {
+    pub async fn report(self: &Arc<Self>, limits: &ProblemLimits, patience: Duration) -> Option<Report> {
         let Findings {
             problems,
             refused_candidates,
             is_own_check_complete,
             incomplete: gaps,
             clock_correction_ms,
-        } = self.members.examine(patience).await?;
+        } = self.members.examine(limits, patience).await?;
 
         let this = self.clone();
         let refresh = async {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use tenure_proto::internal::MemberFacts;
 use tenure_state::Revision;
 
 use crate::metrics::{Gauge, Registry};
@@ -10,6 +11,8 @@ use crate::node::{DatabaseSize, EventClass, Node, View, Watches};
 pub struct StoreMetrics {
     view: Arc<View>,
     watches: Watches,
+    quota_bytes: u64,
+    compacts_when_full: bool,
     keys: Gauge,
     revision: Gauge,
     compacted: Gauge,
@@ -45,6 +48,8 @@ impl StoreMetrics {
             events,
             view: node.view.clone(),
             watches: node.watches.clone(),
+            quota_bytes: node.quota.bytes_max().unwrap_or(0),
+            compacts_when_full: node.quota.compacts_when_full(),
             keys: gauge("etcd_debugging_mvcc_keys_total", "Number of keys."),
             revision: gauge("etcd_debugging_mvcc_current_revision", "Current revision of the store."),
             compacted: gauge(
@@ -85,14 +90,20 @@ impl StoreMetrics {
 
     /// Sets the metrics of the store, the state machine and the watchers. Holds the machine's lock
     /// only to read counters.
-    pub fn update(&self) {
+    pub fn update(&self, facts: &mut MemberFacts) {
+        facts.quota_bytes = self.quota_bytes;
+        facts.compacts_when_full = self.compacts_when_full;
+
         let stats = self.view.store().stats();
+        facts.store_file_bytes = stats.size_on_disk;
         self.disk_bytes.set(stats.size_on_disk as f64);
         self.pending_bytes.set(stats.pending_bytes as f64);
 
         {
             let machine = self.view.machine();
             let size = DatabaseSize::of(&machine);
+            facts.data_bytes = size.total;
+            facts.live_bytes = size.live;
             self.bytes.set(size.total as f64);
             self.in_use_bytes.set(size.total as f64);
             self.live_bytes.set(size.live as f64);

@@ -24,7 +24,7 @@ use super::audit::AuditedCall;
 use crate::api::{claims, status};
 use crate::credentials::{LastUse, Token};
 use crate::methods::{Access, Method};
-use crate::metrics::Gauge;
+use crate::metrics::Readable;
 use crate::node::{Authorizer, Error, LocalStore, Node};
 use crate::raft::Unavailable;
 use crate::transport::{CachedToken, Caller, ConnectionInfo, RequestOrigin};
@@ -62,7 +62,7 @@ pub struct Authenticator {
     token_leases: TokenLeases,
     applied: watch::Receiver<u64>,
     has_legacy_auth: bool,
-    last_legacy_refusal: Gauge,
+    last_legacy_refusal: Readable,
     store: LocalStore,
 }
 

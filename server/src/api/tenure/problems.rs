@@ -9,7 +9,7 @@ use tenure_proto::tenure::v1::retire_request::Subject;
 use tenure_proto::tenure::v1::{
     self, ListProblemsRequest, ListProblemsResponse, RetireRequest, RetireResponse,
 };
-use tenure_recipes::problems::{Kind, Problem};
+use tenure_recipes::problems::{Kind, Problem, members};
 use tenure_recipes::{Reason, Refusal, Root, job};
 use tonic::{Request, Response, Status};
 
@@ -51,7 +51,8 @@ impl problems_server::Problems for ProblemsService {
         // The report itself mentions a leader that is known to be lost.
         let is_unconfirmed = !self.headers.leadership().lost
             && !matches!(tokio::time::timeout(PATIENCE, self.store.catch_up()).await, Ok(Ok(())));
-        let mut report = self.problems.report(PATIENCE).await.ok_or_else(status::stopped)?;
+        let limits = request.get_ref().limits.unwrap_or(members::LIMITS);
+        let mut report = self.problems.report(&limits, PATIENCE).await.ok_or_else(status::stopped)?;
         if is_unconfirmed {
             report.incomplete.push("no quorum has confirmed that this member's data is current".to_owned());
         }
@@ -117,6 +118,7 @@ fn select(report: &Report, view: &View, author: &Author, has_explained: bool) ->
     let cut = shown.next().map(|_| format!("only the {LISTED_MAX} most urgent problems are listed"));
     ListProblemsResponse {
         includes_failures: true,
+        applies_limits: true,
         header: None,
         problems,
         incomplete: report.incomplete.iter().cloned().chain(cut).collect(),

@@ -9,9 +9,10 @@ use tenure_grpc::internal::facts_client::FactsClient;
 use tenure_grpc::internal::facts_server;
 use tenure_proto::etcdserverpb::AlarmType;
 use tenure_proto::internal::{FactsRequest, MemberFacts, Observation, RefusedCandidate};
+use tenure_proto::tenure::v1::ProblemLimits;
 use tenure_recipes::problems::clocks::{self, Reading};
-use tenure_recipes::problems::members::{self, Member, Thresholds};
-use tenure_recipes::problems::{Code, Facts, Metrics, Problem, Refusals};
+use tenure_recipes::problems::members::{self, Member};
+use tenure_recipes::problems::{Code, Problem, Refusals};
 use tonic::{Request, Response, Status};
 
 use super::observer::Observer;
@@ -30,33 +31,8 @@ pub struct MemberChecks {
     members: Members,
     peers: Peers,
     clock: Arc<dyn Clock>,
-    others: Cached<Received>,
+    others: Cached<MemberFacts>,
     refusals: Mutex<Refusals>,
-}
-
-/// The message of one member, with its metrics converted.
-#[derive(Clone, Default)]
-struct Received {
-    facts: Facts,
-    problems: Vec<Problem>,
-    refused_candidates: Vec<RefusedCandidate>,
-    has_unlisted_names: bool,
-}
-
-impl From<MemberFacts> for Received {
-    fn from(
-        MemberFacts { metrics, observations, refused_candidates, has_unlisted_names }: MemberFacts,
-    ) -> Received {
-        let problems = observations.into_iter().filter_map(|Observation { code, name, predicate }| {
-            Some(Problem::new(Code::parse(&code)?, &name, predicate))
-        });
-        Received {
-            facts: Facts::from_metrics(&Metrics(metrics)),
-            problems: problems.collect(),
-            refused_candidates,
-            has_unlisted_names,
-        }
-    }
 }
 
 /// The problems of the members and the cluster, and what could not be checked.
@@ -110,7 +86,7 @@ impl MemberChecks {
     }
 
     /// Returns `None` during shutdown.
-    pub async fn examine(&self, patience: Duration) -> Option<Findings> {
+    pub async fn examine(&self, limits: &ProblemLimits, patience: Duration) -> Option<Findings> {
         let local_id = self.peers.local_id().0;
         let mut others = self.members.ids();
         others.retain(|id| *id != local_id);
@@ -121,8 +97,7 @@ impl MemberChecks {
             self.observer.probe(patience)
         );
         let (own, has_probed_all) = own?;
-        let own = Received::from(own);
-        let is_own_check_complete = has_probed_all && own.facts.missing.is_empty();
+        let is_own_check_complete = has_probed_all && !own.lacks_a_disk;
         received.insert(local_id, Some(own));
         let has_all_facts = probes
             .iter()
@@ -132,12 +107,18 @@ impl MemberChecks {
         let mut problems = Vec::new();
         let mut refused_candidates = Vec::new();
         for tenure_state::Member { id, name, peer_urls, is_learner, .. } in self.members.list() {
-            let message = received.remove(&id).flatten().unwrap_or_default();
-            refused_candidates.extend(message.refused_candidates);
-            problems.extend(message.problems);
+            let facts = received.remove(&id).flatten();
+            let has_sent_facts = facts.is_some();
+            let mut facts = facts.unwrap_or_default();
+            refused_candidates.append(&mut facts.refused_candidates);
+            problems.extend(facts.observations.drain(..).filter_map(
+                |Observation { code, name, predicate }| {
+                    Some(Problem::new(Code::parse(&code)?, &name, predicate))
+                },
+            ));
 
             let applied = probes.get(&id).copied().flatten().map(|probed| probed.applied);
-            listed.push(Member { id, name, peer_urls, is_learner, applied, facts: message.facts });
+            listed.push(Member { id, name, peer_urls, is_learner, applied, has_sent_facts, facts });
         }
         listed.sort_by(|one, other| one.name.cmp(&other.name));
 
@@ -156,7 +137,7 @@ impl MemberChecks {
         // Member 0 and type `None` are wildcards.
         let alarms = self.view.machine().alarms().list(0, AlarmType::None);
         let now_s = self.clock.unix_ms().saturating_add_signed(clock_correction_ms) as f64 / 1e3;
-        problems.extend(members::examine(&listed, &alarms, &Thresholds::DEFAULT, now_s));
+        problems.extend(members::examine(&listed, &alarms, limits, now_s));
         if problems.iter().any(|problem| problem.code == Code::NoSpace) {
             problems.retain(|problem| problem.code != Code::QuotaFilling);
         }
@@ -176,11 +157,11 @@ impl MemberChecks {
     }
 }
 
-async fn fetch_facts(id: u64, peers: Peers) -> Option<Received> {
+async fn fetch_facts(id: u64, peers: Peers) -> Option<MemberFacts> {
     let mut client = FactsClient::new(peers.channel(id, Lane::Forwarding)?);
     let call = client.get(peers.request_to(id, FactsRequest {}));
     let response = tokio::time::timeout(CALL_TIMEOUT, call).await.ok()?.ok()?;
-    Some(response.into_inner().into())
+    Some(response.into_inner())
 }
 
 #[tonic::async_trait]

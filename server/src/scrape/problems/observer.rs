@@ -1,4 +1,4 @@
-//! Gathers this member's facts: its metrics, and the problems that only it can see. Those are its
+//! Gathers this member's facts, and the problems that only it can see. Those are its
 //! own faults, its links to the others, their clocks, and the trends of its space. Needs no quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tenure_proto::internal::{MemberFacts, Observation};
 use tenure_recipes::problems::clocks::{self, Reading};
-use tenure_recipes::problems::{Code, Facts, Forecast, Metrics, Problem, members, within};
+use tenure_recipes::problems::{Code, Forecast, Problem, members, within};
 use tokio::sync::Mutex;
 
 use super::protection::Protection;
@@ -43,7 +43,7 @@ pub struct Observer {
 struct State {
     metrics: FactMetrics,
     quota_forecast: Forecast,
-    disk_forecasts: BTreeMap<&'static str, Forecast>,
+    disk_forecasts: BTreeMap<String, Forecast>,
     links: BTreeMap<u64, Link>,
     /// The subjects whose clocks have been logged since all clocks last agreed.
     skewed: BTreeSet<String>,
@@ -112,8 +112,7 @@ impl Observer {
         let mut state = self.state.clone().lock_owned().await;
         let this = self.clone();
         let gather = move || {
-            let metrics = this.read_metrics(&state.metrics);
-            let facts = Facts::from_metrics(&metrics);
+            let facts = state.metrics.read(this.clock.now_ms());
             let mut problems = this.forecast(&mut state, &facts);
             problems.extend(this.fault(&mut state, &facts));
             problems.extend(this.protection.problem());
@@ -127,40 +126,32 @@ impl Observer {
             let observations = observations.collect();
             let has_unlisted_names = this.protection.has_unlisted_names();
             (
-                MemberFacts {
-                    metrics: metrics.0,
-                    observations,
-                    has_unlisted_names,
-                    ..MemberFacts::default()
-                },
+                MemberFacts { observations, has_unlisted_names, connected: this.connected(), ..facts },
                 has_asked_all,
             )
         };
         simulation::blocking(gather).await.ok()
     }
 
-    fn read_metrics(&self, sources: &FactMetrics) -> Metrics {
-        sources.update();
+    /// Returns the members to which all connections are open, and updates their metrics.
+    fn connected(&self) -> Vec<u64> {
         // These include former members, whose series would otherwise stay at 1.
-        for (id, _) in self.peers.traffic().into_iter().filter(|(id, _)| *id != self.peers.local_id().0) {
-            let gauge = self.registry.gauge(CONNECTED, &[("Remote", &format!("{id:x}"))]);
-            gauge.set(f64::from(self.peers.is_connected(id)));
-        }
-        let mut metrics = Metrics(self.registry.gauges());
-
-        // This stays out of the registry, because its page needs no login.
-        if let Some((expiry_s, user)) = sources.certificates.earliest_caller(self.clock.now_ms()) {
-            metrics.add_caller(&user, expiry_s);
-        }
-        metrics
+        let others =
+            self.peers.traffic().into_iter().map(|(id, _)| id).filter(|id| *id != self.peers.local_id().0);
+        let connected = others.filter(|id| {
+            let is_connected = self.peers.is_connected(*id);
+            self.registry.gauge(CONNECTED, &[("Remote", &format!("{id:x}"))]).set(f64::from(is_connected));
+            is_connected
+        });
+        connected.collect()
     }
 
-    fn forecast(&self, state: &mut State, facts: &Facts) -> Vec<Problem> {
+    fn forecast(&self, state: &mut State, facts: &MemberFacts) -> Vec<Problem> {
         let now_unix_ms = self.clock.unix_ms();
         let mut problems = Vec::new();
 
-        if let Some((used, quota)) = facts.quota_use()
-            && let Some(hours) = state.quota_forecast.update(now_unix_ms, (quota - used) as u64)
+        if let Some((used, quota)) = members::quota_use(facts)
+            && let Some(hours) = state.quota_forecast.update(now_unix_ms, quota.saturating_sub(used))
         {
             problems.push(Problem::new(
                 Code::QuotaFilling,
@@ -168,9 +159,9 @@ impl Observer {
                 format!("will fill its quota {}", within(hours)),
             ));
         }
-        for disk in facts.disks.iter().flatten() {
-            let forecast = state.disk_forecasts.entry(disk.directory).or_default();
-            if let Some(hours) = forecast.update(now_unix_ms, disk.free_bytes as u64) {
+        for disk in &facts.disks {
+            let forecast = state.disk_forecasts.entry(disk.directory.clone()).or_default();
+            if let Some(hours) = forecast.update(now_unix_ms, disk.free_bytes) {
                 let predicate = format!("will fill its {} disk {}", disk.directory, within(hours));
                 problems.push(Problem::new(Code::DiskFilling, &self.name, predicate));
             }
@@ -178,8 +169,8 @@ impl Observer {
         problems
     }
 
-    fn fault(&self, state: &mut State, facts: &Facts) -> Option<Problem> {
-        let has_log = facts.log_file_bytes.is_some_and(|bytes| bytes > 0.0);
+    fn fault(&self, state: &mut State, facts: &MemberFacts) -> Option<Problem> {
+        let has_log = facts.log_file_bytes > 0;
         state.has_seen_log |= has_log;
         if state.has_seen_log && !has_log {
             let predicate = "has lost its log files, and stops at the next write: save a backup now";

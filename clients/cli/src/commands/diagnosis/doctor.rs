@@ -2,6 +2,7 @@
 
 mod checks;
 mod endpoints;
+mod metrics;
 mod problems;
 mod report;
 mod splits;
@@ -18,6 +19,7 @@ use serde_json::{Value, json};
 use tenure_recipes::problems::{Code, members};
 
 use self::checks::{Finding, Thresholds};
+use self::metrics::Metrics;
 use self::problems::Listed;
 use self::report::Report;
 use self::summary::Summary;
@@ -53,7 +55,7 @@ const MEMBERSHIP_FINDINGS: [&str; 7] = [
     "stale-initial-cluster",
 ];
 /// Time by which the check of addresses may delay another subcommand.
-const ADDRESS_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+const ADDRESS_CHECK_TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Args)]
 #[command(after_help = HELP)]
@@ -76,9 +78,18 @@ impl Doctor {
     /// Examines the cluster and prints the findings. Fails if there is any, even a warning.
     pub async fn run(self) -> Result<(), Failure> {
         let overview = Overview::collect_confirmed(&self.endpoints).await?;
-        let mut listed = Listed::collect(&self.endpoints, &overview).await;
+        let limits = self.thresholds.limits();
+        let lists = overview.clusters.iter().map(|survey| Listed::collect(&self.endpoints, survey, limits));
+        let mut lists = join_all(lists).await;
+        let of_members = lists.iter().map(Listed::of_members).collect();
+
+        // Which cluster's applications count is unknown.
+        let mut listed = match (lists.pop(), &overview.clusters[..]) {
+            (Some(listed), [survey]) if survey.reports().next().is_some() => listed,
+            _ => Listed::lacking("the endpoints do not lead to one serving cluster"),
+        };
         listed.problems.retain(|problem| !(self.ignore_jobs && problem.kind == "job"));
-        let (findings, others) = self.examine(&overview, &listed);
+        let (findings, others) = self.examine(&overview, of_members, &listed);
         let clusters = overview.clusters.iter().filter(|survey| !survey.members.is_empty());
 
         match self.output.format {
@@ -120,14 +131,19 @@ impl Doctor {
 
     /// Returns all findings, errors first, and the other problems. Among several clusters, each
     /// finding names its own.
-    fn examine(&self, overview: &Overview, listed: &Listed) -> (Vec<Finding>, Vec<Finding>) {
+    fn examine(
+        &self,
+        overview: &Overview,
+        of_members: Vec<Vec<Finding>>,
+        listed: &Listed,
+    ) -> (Vec<Finding>, Vec<Finding>) {
         let is_one_cluster = overview.clusters.len() == 1;
         let mut all = endpoints::examine(overview);
         let mut others = Vec::new();
 
-        for survey in &overview.clusters {
-            let mut findings = checks::run(survey, &self.thresholds.limits());
-            let (derived, remaining) = listed.split(survey, &findings, self.ignore_jobs);
+        for (survey, of_members) in overview.clusters.iter().zip(of_members) {
+            let mut findings = checks::run(survey, of_members);
+            let (derived, remaining) = listed.split(survey, self.ignore_jobs);
             findings.extend(derived);
             others.extend(remaining);
 
@@ -152,17 +168,14 @@ impl Doctor {
 /// Describes each member that a new one would call at an outdated address, with the remedy. Returns
 /// nothing if the members do not respond in time.
 pub async fn find_stale_addresses(endpoints: &Endpoints) -> Vec<String> {
-    let Ok(Ok(overview)) = tokio::time::timeout(ADDRESS_CHECK_TIMEOUT, Overview::collect(endpoints)).await
-    else {
-        return Vec::new();
+    let problems = async {
+        let overview = Overview::collect(endpoints).await.ok()?;
+        Some(Listed::collect(endpoints, overview.clusters.first()?, members::LIMITS).await.problems)
     };
-
-    let findings = overview
-        .clusters
-        .iter()
-        .flat_map(|survey| checks::apply_member_rules(survey, &members::Thresholds::DEFAULT));
-    let stale = findings.filter(|finding| finding.code == Code::StalePeerUrls.as_str());
-    stale.map(|finding| escape(&format!("{}; {}", finding.problem, finding.remedy))).collect()
+    let problems =
+        tokio::time::timeout(ADDRESS_CHECK_TIMEOUT, problems).await.ok().flatten().unwrap_or_default();
+    let stale = problems.iter().filter(|problem| problem.code == Code::StalePeerUrls.as_str());
+    stale.map(|problem| escape(&format!("{}; {}", problem.message, problem.remedy))).collect()
 }
 
 /// Describes each sign that the members at `addresses` do not form one cluster.
@@ -217,6 +230,6 @@ fn member_json(member: &Member, cluster_id: u64) -> Value {
         "voter": !member.is_learner,
         "endpoint": report.map(|report| &report.address),
         "error": member.report.as_ref().err(),
-        "metrics": report.and_then(|report| report.metrics.as_ref().ok()).map(|metrics| &metrics.0),
+        "metrics": report.and_then(|report| report.metrics.as_ref().ok()).map(Metrics::anonymous),
     })
 }

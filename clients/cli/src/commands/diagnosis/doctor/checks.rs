@@ -1,11 +1,10 @@
-//! Turns a survey of the cluster into findings. The members' rules are those of the server, with the
-//! limits in the flags. Only what a member cannot know is decided here.
+//! Turns a survey of the cluster into the findings that no member can make.
 
 use std::time::Duration;
 
 use clap::Args;
-use tenure_proto::tenure::v1::Problem;
-use tenure_recipes::problems::{Code, Facts, Kind, Severity, members};
+use tenure_proto::tenure::v1::{Problem, ProblemLimits};
+use tenure_recipes::problems::{Kind, Severity};
 use tenure_state::Revision;
 use tenure_state::raise::{self, Skip};
 
@@ -41,13 +40,13 @@ pub struct Thresholds {
 }
 
 impl Thresholds {
-    pub fn limits(&self) -> members::Thresholds {
-        members::Thresholds {
-            lag_max: self.max_lag,
-            fsync_max: self.max_fsync,
-            disk_bytes_min: self.min_disk_space,
-            backup_age_max: self.max_backup_age,
-            validity_min: self.min_validity,
+    pub fn limits(&self) -> ProblemLimits {
+        ProblemLimits {
+            max_lag: self.max_lag,
+            max_fsync_s: self.max_fsync.as_secs_f64(),
+            min_disk_space: self.min_disk_space,
+            max_backup_age_s: self.max_backup_age.as_secs_f64(),
+            min_validity_s: self.min_validity.as_secs_f64(),
         }
     }
 }
@@ -102,39 +101,16 @@ impl Finding {
     }
 }
 
-/// Returns the findings about the health of one cluster.
-pub fn run(survey: &Survey, limits: &members::Thresholds) -> Vec<Finding> {
+/// Returns the findings about one cluster, with those that its members have `listed`.
+pub fn run(survey: &Survey, listed: Vec<Finding>) -> Vec<Finding> {
     // The members that a recovery has left behind lack the others by intention.
     let mut findings = missing_leader(survey);
     findings.extend(missing_members(survey).filter(|_| !survey.is_replaced));
-    findings.extend(apply_member_rules(survey, limits));
+    findings.extend(listed);
     findings.extend(held_level(survey));
     findings.extend(revision_ahead(survey, now_unix_ms().unsigned_abs()));
     findings.extend(missing_metrics(survey));
-
-    // This finding advises an empty directory, also for the member that alone has the restored data.
-    if survey.is_starting {
-        findings.retain(|finding| finding.code != Code::MemberUnstarted.as_str());
-    }
     findings
-}
-
-pub fn apply_member_rules(survey: &Survey, limits: &members::Thresholds) -> Vec<Finding> {
-    let facts = survey.members.iter().map(|member| {
-        let report = member.report.as_ref().ok();
-        members::Member {
-            id: member.id,
-            name: member.name.clone(),
-            peer_urls: member.peer_urls.clone(),
-            is_learner: member.is_learner,
-            applied: report.map(|report| report.status.raft_applied_index),
-            facts: report.map(|report| report.facts.clone()).unwrap_or_default(),
-        }
-    });
-
-    let alarms = survey.alarms();
-    let problems = members::examine(&facts.collect::<Vec<_>>(), &alarms, limits, now_unix_ms() as f64 / 1e3);
-    problems.iter().map(|problem| problem.to_message().into()).collect()
 }
 
 /// Reports the loss of the quorum, or else each running member that cannot reach a leader.
@@ -241,7 +217,8 @@ fn revision_ahead(survey: &Survey, now_ms: u64) -> Option<Finding> {
 /// That is intended, so it is only a reminder for the end of an upgrade, and not a problem.
 fn held_level(survey: &Survey) -> Option<Finding> {
     let limited = survey.reports().filter(|(_, report)| {
-        let Facts { level, level_limit, level_supported, .. } = report.facts;
+        let [level, level_limit, level_supported] = ["", "_limit", "_supported"]
+            .map(|suffix| report.metric(&format!("tenure_feature_level{suffix}")));
         level.zip(level_limit).is_some_and(|(level, limit)| Some(level.max(limit)) < level_supported)
     });
     let names: Vec<String> = limited.map(|(member, _)| member.label()).collect();
@@ -295,7 +272,10 @@ mod tests {
     #[test]
     fn flags_default_to_the_limits_of_the_server() {
         let matches = Thresholds::augment_args(clap::Command::new("doctor")).get_matches_from(["doctor"]);
-        assert_eq!(Thresholds::from_arg_matches(&matches).unwrap().limits(), members::Thresholds::DEFAULT);
+        assert_eq!(
+            Thresholds::from_arg_matches(&matches).unwrap().limits(),
+            tenure_recipes::problems::members::LIMITS
+        );
     }
 
     #[test]

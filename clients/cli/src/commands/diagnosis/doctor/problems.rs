@@ -1,15 +1,25 @@
 //! Fetches and merges the members' lists of problems, and derives findings from them.
 
+use std::collections::BTreeSet;
+
 use futures::future::join_all;
 use tenure_grpc::tenure_v1::problems_client::ProblemsClient;
-use tenure_proto::tenure::v1::{ListProblemsRequest, ListProblemsResponse, Problem};
-use tenure_recipes::problems::{Code, members};
+use tenure_proto::tenure::v1::{ListProblemsRequest, ListProblemsResponse, Problem, ProblemLimits};
+use tenure_recipes::problems::members::{self, LIMITS};
+use tenure_recipes::problems::{self as rules, Code};
 
 use super::checks::{CHECK_LINKS, Finding, warning};
 use super::report::{CALL_TIMEOUT, Report};
-use super::survey::{Overview, Survey};
+use super::survey::{Member, Survey};
 use super::text;
 use crate::connection::Endpoints;
+
+/// The problems that can keep a member from serving, with a predicate for each.
+const OBSTACLES: [(Code, &str); 3] = [
+    (Code::CertificateExpiry, "has a certificate that has expired or soon will"),
+    (Code::StalePeerUrls, "is called at other URLs than its --initial-advertise-peer-urls"),
+    (Code::ForeignCluster, "has just been called by another cluster, so both may grant the same locks"),
+];
 
 #[derive(Default)]
 pub struct Listed {
@@ -23,18 +33,20 @@ pub struct Listed {
 }
 
 impl Listed {
-    pub async fn collect(endpoints: &Endpoints, overview: &Overview) -> Listed {
+    pub fn lacking(reason: &str) -> Listed {
+        Listed { incomplete: vec![reason.to_owned()], ..Listed::default() }
+    }
+
+    /// Collects the problems of one cluster.
+    pub async fn collect(endpoints: &Endpoints, survey: &Survey, limits: ProblemLimits) -> Listed {
         let mut listed = Listed::default();
-        match &overview.clusters[..] {
-            [survey] if survey.reports().next().is_some() => listed.add_members(endpoints, survey).await,
-            _ => listed.incomplete.push("the endpoints do not lead to one serving cluster".to_owned()),
-        }
+        listed.add_members(endpoints, survey, limits).await;
         listed.problems.sort_by_key(|problem| problem.severity != "error");
         listed
     }
 
     /// Takes the whole list from the most current member, and from the others what only they can see.
-    async fn add_members(&mut self, endpoints: &Endpoints, survey: &Survey) {
+    async fn add_members(&mut self, endpoints: &Endpoints, survey: &Survey, limits: ProblemLimits) {
         let mut members: Vec<_> = survey.members.iter().collect();
         members.sort_by_key(|member| {
             let status = member.report.as_ref().ok().map(|report| &report.status);
@@ -45,7 +57,7 @@ impl Listed {
                 return Err("it does not serve".to_owned());
             }
             let report = member.report.as_ref().map_err(|_| "it cannot be queried")?;
-            let call = tokio::time::timeout(CALL_TIMEOUT, fetch(endpoints, &report.address));
+            let call = tokio::time::timeout(CALL_TIMEOUT, fetch(endpoints, &report.address, limits));
             call.await.map_err(|_| "the request timed out")?
         });
 
@@ -62,6 +74,7 @@ impl Listed {
                         self.unchecked.push(unchecked(gap.clone()));
                     }
                     self.incomplete.push(gap);
+                    self.add_new(obstacles(member).collect());
                     continue;
                 }
             };
@@ -69,34 +82,42 @@ impl Listed {
                 self.unchecked.push(unchecked(format!("member {label}: {}", list.incomplete.join("; "))));
             }
 
-            // To a member that is cut off, all others look unreachable.
-            if survey.is_confirmed && member.report.as_ref().is_ok_and(Report::is_cut_off) {
-                list.problems.retain(|problem| problem.code != Code::MemberUnreachable.as_str());
+            if !list.applies_limits && limits != LIMITS {
+                list.problems.retain(|problem| !has_wider_limit(&problem.code, &limits));
+                list.incomplete.push("its version cannot apply the limits in the options".to_owned());
             }
 
-            let is_new = |new: &Problem| {
-                !self
-                    .problems
-                    .iter()
-                    .any(|old| old.code == new.code && old.name == new.name && old.user == new.user)
-            };
-            list.problems.retain(|new| is_first || is_of_cluster(&new.kind) && is_new(new));
-            self.problems
-                .extend(list.problems.into_iter().map(|problem| refine_broken_link(problem, survey)));
+            // To a member that is cut off, all others look unreachable, and its member list may be outdated.
+            if survey.is_confirmed && member.report.as_ref().is_ok_and(Report::is_cut_off) {
+                let is_of_others = |problem: &Problem| is_of_member_rules(problem) && problem.name != label;
+                list.problems
+                    .retain(|one| one.code != Code::MemberUnreachable.as_str() && !is_of_others(one));
+            }
+
+            let problems = list.problems.into_iter().filter(|one| is_first || is_of_cluster(&one.kind));
+            self.add_new(problems.map(|problem| refine_broken_link(problem, survey)).collect());
             self.incomplete.extend(list.incomplete.iter().map(|reason| format!("member {label}: {reason}")));
             self.is_restricted |= list.restricted;
             is_first = false;
         }
     }
 
-    /// Returns the findings that follow from the lists, and the remaining problems that no finding
-    /// covers.
-    pub fn split(
-        &self,
-        survey: &Survey,
-        found: &[Finding],
-        ignores_jobs: bool,
-    ) -> (Vec<Finding>, Vec<Finding>) {
+    /// Adds the problems that no other member has listed.
+    fn add_new(&mut self, mut problems: Vec<Problem>) {
+        let key = |one: &Problem| (one.code.clone(), one.name.clone(), one.user.clone());
+        let known: BTreeSet<_> = self.problems.iter().map(key).collect();
+        problems.retain(|new| !known.contains(&key(new)));
+        self.problems.append(&mut problems);
+    }
+
+    /// Returns the problems of the members' state and settings, which are all findings.
+    pub fn of_members(&self) -> Vec<Finding> {
+        self.problems.iter().filter(|one| is_of_member_rules(one)).cloned().map(Finding::from).collect()
+    }
+
+    /// Returns the further findings that follow from the lists, and the remaining problems that no
+    /// finding covers.
+    pub fn split(&self, survey: &Survey, ignores_jobs: bool) -> (Vec<Finding>, Vec<Finding>) {
         let mut findings = self.unchecked.clone();
         // Without a leader no job can run, and other findings say why.
         if survey.has_leader && !ignores_jobs {
@@ -117,16 +138,11 @@ impl Listed {
                     member.is_waiting || code == Code::MemberUnhealthy && report.is_cut_off()
                 })
             }
-            // The metrics do not name callers.
-            _ if problem.user.is_some() => false,
-            // Members can tell builds apart that report the same version.
-            Some(Code::MixedVersions) => found.iter().any(|finding| finding.code == problem.code),
-            code => code.is_some_and(|code| members::CODES.contains(&code)),
+            _ => is_of_member_rules(problem),
         };
         let uncovered = self.problems.iter().filter(|problem| !is_covered(problem));
-        let (errors, others): (Vec<_>, _) = uncovered.partition(|problem| {
-            is_of_cluster(&problem.kind) && (problem.severity == "error" || problem.user.is_some())
-        });
+        let (errors, others): (Vec<_>, _) =
+            uncovered.partition(|problem| is_of_cluster(&problem.kind) && problem.severity == "error");
         findings.extend(errors.into_iter().cloned().map(Finding::from));
         (findings, others.into_iter().cloned().map(Finding::from).collect())
     }
@@ -162,6 +178,33 @@ fn refine_broken_link(problem: Problem, survey: &Survey) -> Problem {
     problem
 }
 
+/// Returns what the metrics of a member that lists no problems say about the member itself.
+fn obstacles(member: &Member) -> impl Iterator<Item = Problem> {
+    let metrics = member.report.as_ref().ok().and_then(|report| report.metrics.as_ref().ok());
+    let named = OBSTACLES
+        .into_iter()
+        .filter(move |(code, _)| metrics.is_some_and(|all| all.has_problem(code.as_str(), &member.name)));
+    named.map(|(code, predicate)| rules::Problem::new(code, &member.name, predicate).to_message())
+}
+
+/// Returns whether `limits` may allow a problem that was found with the default limits.
+fn has_wider_limit(code: &str, limits: &ProblemLimits) -> bool {
+    match Code::parse(code) {
+        Some(Code::MemberLagging) => limits.max_lag > LIMITS.max_lag,
+        Some(Code::SlowDisk) => limits.max_fsync_s > LIMITS.max_fsync_s,
+        Some(Code::LowDiskSpace) => limits.min_disk_space < LIMITS.min_disk_space,
+        Some(Code::OldBackup) => {
+            limits.max_backup_age_s > LIMITS.max_backup_age_s || limits.max_backup_age_s == 0.0
+        }
+        Some(Code::CertificateExpiry) => limits.min_validity_s < LIMITS.min_validity_s,
+        _ => false,
+    }
+}
+
+fn is_of_member_rules(problem: &Problem) -> bool {
+    Code::parse(&problem.code).is_some_and(|code| members::CODES.contains(&code))
+}
+
 pub fn is_of_cluster(kind: &str) -> bool {
     matches!(kind, "cluster" | "member")
 }
@@ -174,8 +217,13 @@ fn unchecked(problem: String) -> Finding {
     )
 }
 
-async fn fetch(endpoints: &Endpoints, address: &str) -> Result<ListProblemsResponse, String> {
+async fn fetch(
+    endpoints: &Endpoints,
+    address: &str,
+    limits: ProblemLimits,
+) -> Result<ListProblemsResponse, String> {
     let channel = endpoints.connect_to(address).await.map_err(|_| "cannot connect or authenticate")?;
-    let response = ProblemsClient::new(channel).list(ListProblemsRequest::default()).await;
+    let request = ListProblemsRequest { limits: Some(limits), ..Default::default() };
+    let response = ProblemsClient::new(channel).list(request).await;
     Ok(response.map_err(|status| status.message().to_owned())?.into_inner())
 }

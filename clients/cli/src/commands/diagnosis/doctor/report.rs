@@ -7,13 +7,13 @@ use http_body_util::{BodyExt, Limited};
 use tenure_grpc::etcdserverpb::cluster_client::ClusterClient;
 use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use tenure_proto::etcdserverpb::{self, MemberListRequest, StatusRequest, StatusResponse};
-use tenure_recipes::problems::{Facts, Metrics};
 use tonic::Code;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::Request;
 use tonic::transport::Channel;
 
+use super::metrics::Metrics;
 use crate::connection::{Endpoints, NO_LEADER_FOR_LOGIN, lacks_leader, waiting_error};
 use crate::failure::{Failure, waiting_reason};
 
@@ -28,8 +28,6 @@ pub struct Report {
     pub address: String,
     pub status: StatusResponse,
     pub metrics: Result<Metrics, String>,
-    /// Without metrics, only those that the status has too.
-    pub facts: Facts,
     /// The members that this one knows. A learner lists none.
     pub members: Vec<etcdserverpb::Member>,
 }
@@ -91,23 +89,10 @@ impl Report {
         })?;
         let member_list = members.ok().and_then(Result::ok);
 
-        let status = status.into_inner();
-        let metrics = metrics.unwrap_or_else(|_| Err("the request timed out".to_owned()));
-        let facts = match &metrics {
-            Ok(metrics) => Facts::from_metrics(metrics),
-            Err(_) => Facts {
-                data_bytes: Some(status.db_size as f64),
-                quota_bytes: Some(status.db_size_quota as f64),
-                unapplied: Some(status.raft_index.saturating_sub(status.raft_applied_index)),
-                ..Facts::default()
-            },
-        };
-
         Ok(Report {
             address: address.to_owned(),
-            status,
-            metrics,
-            facts,
+            status: status.into_inner(),
+            metrics: metrics.unwrap_or_else(|_| Err("the request timed out".to_owned())),
             members: member_list.map(|list| list.into_inner().members).unwrap_or_default(),
         })
     }
@@ -120,7 +105,19 @@ impl Report {
 
     /// Returns whether the member knows no leader, or cannot reach the one that it knows.
     pub fn is_cut_off(&self) -> bool {
-        self.status.leader == 0 || self.facts.is_leader_unreachable == Some(true)
+        self.status.leader == 0 || self.metric("tenure_leader_unreachable") > Some(0.0)
+    }
+
+    /// Returns the greatest value of a metric.
+    pub fn metric(&self, name: &str) -> Option<f64> {
+        self.metrics.as_ref().ok()?.value(name)
+    }
+
+    /// Returns whether the member reports a missing connection to `other`.
+    pub fn lacks_connection(&self, other: &Report) -> bool {
+        let id = format!("{:x}", other.member_id());
+        let mut links = self.metrics.iter().flat_map(|all| all.by_label("tenure_peer_connected", "Remote"));
+        links.any(|link| link == (id.as_str(), 0.0))
     }
 
     pub fn cluster_id(&self) -> u64 {
@@ -156,7 +153,6 @@ impl Report {
                 ..Default::default()
             },
             metrics: Err("not read".to_owned()),
-            facts: Facts::default(),
             members: listed.iter().map(|&id| etcdserverpb::Member { id, ..Default::default() }).collect(),
         }
     }

@@ -164,8 +164,8 @@ fn join(groups: impl Iterator<Item = String>) -> String {
 
 #[cfg(test)]
 mod tests {
+    use super::super::metrics::Metrics;
     use super::*;
-    use tenure_recipes::problems::Metrics;
 
     fn codes(reports: &[Report]) -> Vec<&'static str> {
         find(reports).iter().map(|split| split.code).collect()

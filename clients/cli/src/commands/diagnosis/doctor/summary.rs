@@ -84,8 +84,9 @@ impl fmt::Display for Summary<'_> {
 
 /// Describes the disk use of the member whose files are largest.
 pub fn describe_disk_use(survey: &Survey) -> Option<String> {
-    let sizes = survey.reports().map(|(_, report)| &report.facts).filter_map(|facts| {
-        Some(((facts.store_file_bytes? + facts.log_file_bytes?) as u64, facts.data_bytes? as u64))
+    let sizes = survey.reports().filter_map(|(_, report)| {
+        let files = report.metric("tenure_store_disk_bytes")? + report.metric("tenure_log_disk_bytes")?;
+        Some((files as u64, report.status.db_size.unsigned_abs()))
     });
     let (files, data) = sizes.max()?;
     Some(format!("disk use per member: up to {} for {} of data", format_bytes(files), format_bytes(data)))

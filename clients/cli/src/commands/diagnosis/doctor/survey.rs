@@ -5,9 +5,10 @@ use std::future::ready;
 
 use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
-use tenure_proto::etcdserverpb::{self, AlarmMember, AlarmType};
-use tenure_recipes::problems::{Metrics, members};
+use tenure_proto::etcdserverpb::{self, AlarmType};
+use tenure_recipes::problems::members;
 
+use super::metrics::Metrics;
 use super::report::{CALL_TIMEOUT, Report, fetch_metrics};
 use super::splits::{self, Split};
 use crate::connection::Endpoints;
@@ -239,9 +240,10 @@ impl Survey {
         !self.is_starting && self.headcount.is_some_and(|count| count.omits_majority)
     }
 
-    pub fn alarms(&self) -> Vec<AlarmMember> {
-        let errors = self.reports().flat_map(|(_, report)| &report.status.errors);
-        errors.filter_map(|error| parse_alarm(error)).collect()
+    pub fn has_alarm(&self, kind: AlarmType) -> bool {
+        // etcd's form is `memberID:7 alarm:NOSPACE`.
+        let field = format!("alarm:{}", kind.as_str_name());
+        self.reports().flat_map(|(_, report)| &report.status.errors).any(|error| error.contains(&field))
     }
 
     pub fn quorum(&self) -> usize {
@@ -256,11 +258,14 @@ impl Survey {
     /// Returns how many of `voters` can fail, so that a quorum remains whose members are all connected to
     /// each other.
     pub fn tolerated_among(&self, mut voters: Vec<&Report>) -> usize {
-        let lacks = |from: &Report, to: &Report| from.facts.connections.get(&to.member_id()) == Some(&false);
         loop {
             // Leave out the voter that lacks the most connections, until none lacks any.
-            let gaps =
-                |one: &Report| voters.iter().filter(|other| lacks(one, other) || lacks(other, one)).count();
+            let gaps = |one: &Report| {
+                voters
+                    .iter()
+                    .filter(|other| one.lacks_connection(other) || other.lacks_connection(one))
+                    .count()
+            };
             let worst = voters.iter().map(|voter| gaps(voter)).enumerate().max_by_key(|(_, gaps)| *gaps);
             let Some((index, 1..)) = worst else { return voters.len().saturating_sub(self.quorum()) };
             voters.remove(index);
@@ -270,13 +275,6 @@ impl Survey {
 
 async fn confirm_splits(endpoints: &Endpoints, responses: &[Response]) -> Vec<Split> {
     splits::confirm(endpoints, responses.iter().filter_map(Response::report).cloned().collect()).await
-}
-
-/// Parses an alarm in etcd's form, `memberID:7 alarm:NOSPACE`.
-fn parse_alarm(error: &str) -> Option<AlarmMember> {
-    let field = |name| error.split_whitespace().find_map(|field| field.strip_prefix(name));
-    let member_id = field("memberID:").and_then(|id| id.parse().ok()).unwrap_or(0);
-    Some(AlarmMember { member_id, alarm: AlarmType::from_str_name(field("alarm:")?)?.into() })
 }
 
 /// Returns the first refusal by a member that has a leader.

@@ -34,10 +34,11 @@ fn state(survey: &Survey) -> String {
         return format!("does not serve: {reason}");
     }
 
-    let (stalled, responsive): (Vec<_>, Vec<_>) =
-        survey.working_voters().partition(|report| report.facts.disk_wait_s >= Some(STALL_S));
+    let (stalled, responsive): (Vec<_>, Vec<_>) = survey
+        .working_voters()
+        .partition(|report| report.metric("tenure_disk_write_wait_seconds") >= Some(STALL_S));
     let working = responsive.len();
-    let limit = if has_alarm(survey, AlarmType::Nospace) {
+    let limit = if survey.has_alarm(AlarmType::Nospace) {
         ", but refuses writes that add data"
     } else if !stalled.is_empty() && working < survey.quorum() && !survey.has_hidden_voters() {
         ", but writes wait for stalled disks"
@@ -65,7 +66,7 @@ fn state(survey: &Survey) -> String {
 /// Returns the reason why a cluster does not serve.
 pub fn outage(survey: &Survey) -> Option<String> {
     if survey.is_confirmed {
-        return has_alarm(survey, AlarmType::Corrupt).then(|| "the alarm CORRUPT is active".to_owned());
+        return survey.has_alarm(AlarmType::Corrupt).then(|| "the alarm CORRUPT is active".to_owned());
     }
 
     let responding = survey.responding_voters();
@@ -85,8 +86,4 @@ pub fn outage(survey: &Survey) -> Option<String> {
         }
         None => format!("{responding} of {voters} voters respond, but a quorum needs {}", survey.quorum()),
     })
-}
-
-fn has_alarm(survey: &Survey, kind: AlarmType) -> bool {
-    survey.alarms().iter().any(|alarm| alarm.alarm() == kind)
 }

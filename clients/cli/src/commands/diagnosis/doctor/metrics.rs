@@ -1,22 +1,33 @@
-//! A member's metrics, which carry its [`Facts`](super::Facts) to other members and to clients.
+//! A member's metrics. Unlike its list of problems, they need no login, and so no quorum.
 
 use std::collections::BTreeMap;
 
 /// The value of each series, by its name with labels. Has no histogram buckets.
 #[derive(Clone, Default)]
-pub struct Metrics(pub BTreeMap<String, f64>);
+pub struct Metrics(BTreeMap<String, f64>);
 
 impl Metrics {
-    /// Parses the Prometheus text format. Skips histogram buckets, the series that name jobs or
-    /// problems, and lines that it cannot parse.
+    /// Parses the Prometheus text format. Skips histogram buckets, the series that name jobs, and
+    /// lines that it cannot parse.
     pub fn parse(page: &str) -> Metrics {
         let samples = page.lines().filter(|line| !line.starts_with('#') && !line.contains("_bucket{"));
-        let is_named = |line: &str| line.starts_with("tenure_job_") || line.starts_with("tenure_problem{");
-        let series = samples.filter(|line| !is_named(line)).filter_map(|line| {
+        let series = samples.filter(|line| !line.starts_with("tenure_job_")).filter_map(|line| {
             let (series, value) = line.rsplit_once(' ')?;
             Some((series.to_owned(), value.parse().ok()?))
         });
         Metrics(series.collect())
+    }
+
+    /// Returns the series that name no subject, for a bug report.
+    pub fn anonymous(&self) -> BTreeMap<&str, f64> {
+        let series = self.0.iter().map(|(series, value)| (series.as_str(), *value));
+        series.filter(|(series, _)| !series.starts_with("tenure_problem{")).collect()
+    }
+
+    /// Returns whether the member names the problem `code` for the subject `name`.
+    pub fn has_problem(&self, code: &str, name: &str) -> bool {
+        let parts = [format!("code=\"{code}\""), format!("name=\"{name}\"")];
+        self.series("tenure_problem").any(|(labels, _)| parts.iter().all(|part| labels.contains(part)))
     }
 
     /// Returns the labels and the value of each series of a metric.
