@@ -18,10 +18,6 @@ pub const CLUSTER_CHANGED: &str = "CLUSTER_CHANGED";
 /// serve. Nothing was granted. Requests succeed again once the other cluster has stopped.
 pub const TWO_CLUSTERS: &str = "TWO_CLUSTERS";
 
-/// The start of [`Error::Unavailable`] if TLS has failed at every endpoint and has never worked.
-/// Released programs expect that variant, which has no other field that could mark the case.
-const TLS_FAILED: &str = "TLS handshake failed";
-
 /// The reason why a call failed. The variant tells whether the call may have been executed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -30,6 +26,10 @@ pub enum Error {
     /// client tried the members in turn until the timeout.
     #[error("{0}")]
     Unavailable(String),
+    /// The call was not executed, because TLS has failed at every endpoint and has never worked.
+    /// Check the certificates.
+    #[error("TLS handshake failed: {0}")]
+    Untrusted(String),
     /// The call may have been executed, or may still be: its response was lost. Check the outcome
     /// before you repeat it.
     #[error("{0}")]
@@ -83,10 +83,7 @@ impl Error {
 
     /// Returns whether the call failed for lack of a response, so that a later one may succeed.
     pub(crate) fn is_transient(&self) -> bool {
-        match self {
-            Error::Unavailable(text) => !text.starts_with(TLS_FAILED),
-            error => matches!(error, Error::Unknown(_)),
-        }
+        matches!(self, Error::Unavailable(_) | Error::Unknown(_))
     }
 
     /// Returns whether a quota or queue was full, which may be temporary.
@@ -113,11 +110,6 @@ impl Error {
 
     pub(crate) fn is_denied(&self) -> bool {
         matches!(self, Error::Refused { code: Code::PermissionDenied, .. })
-    }
-
-    /// Returns the error for a TLS setup that has never worked. It is not transient.
-    pub(crate) fn tls_failed(cause: &str) -> Error {
-        Error::Unavailable(format!("{TLS_FAILED}: {cause}"))
     }
 
     pub(crate) fn cluster_changed(text: String) -> Error {
@@ -362,7 +354,7 @@ impl From<Error> for Failure {
             Error::Unavailable(text) => Failure::Unavailable(Outage::new(Cause::NoQuorum, text)),
             Error::Unknown(text) => Failure::Unknown(Outage::new(Cause::NoQuorum, text)),
             Error::Compacted { at } => Failure::Compacted { at },
-            Error::Closed => Failure::Invalid(error.to_string()),
+            Error::Closed | Error::Untrusted(_) => Failure::Invalid(error.to_string()),
             Error::Lost(_) => Failure::LeaseUnknown,
             Error::Stale(text) | Error::Setup(text) => Failure::Invalid(text),
             Error::Refused { code, text, .. } => match code {

@@ -52,7 +52,7 @@ impl Failures {
                 Fault::WrongCluster { .. } => return Err(Error::cluster_changed(text.clone())),
                 // Certificates that have worked may be in the middle of a rotation.
                 _ if pool.was_served() => {}
-                _ => return Err(Error::tls_failed(text)),
+                _ => return Err(Error::Untrusted(text.clone())),
             }
         }
 

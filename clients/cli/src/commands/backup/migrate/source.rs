@@ -64,7 +64,9 @@ impl Source {
             Err(Error::Refused { text, .. }) if text.ends_with("user name is empty") => Err(Failure::failed(
                 "the source requires authentication: pass --from-user NAME, or --from-cert and --from-key",
             )),
-            Err(error @ (Error::Unavailable(_) | Error::Unknown(_))) => Err(error.into()),
+            Err(error @ (Error::Unavailable(_) | Error::Untrusted(_) | Error::Unknown(_))) => {
+                Err(error.into())
+            }
             _ => Ok(()),
         }
     }

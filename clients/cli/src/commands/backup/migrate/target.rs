@@ -169,7 +169,7 @@ fn write_failure(change: &Change, error: Error) -> Failure {
 
     let text = format!("cannot write {} ({bytes} bytes) to the target: {error}{hint}", key.escape_ascii());
     match error {
-        Error::Unavailable(_) => Failure::unreachable(text),
+        Error::Unavailable(_) | Error::Untrusted(_) => Failure::unreachable(text),
         _ => Failure::failed(text),
     }
 }

@@ -109,7 +109,7 @@ impl Replace {
     /// Checks that both steps can succeed. Returns the member and the peer URLs of its replacement.
     async fn check(&self, client: &Client) -> Result<(Member, Vec<String>), Failure> {
         let members = client.members().list().await.map_err(|error| match error {
-            Error::Unavailable(_) | Error::Unknown(_) => {
+            Error::Unavailable(_) | Error::Untrusted(_) | Error::Unknown(_) => {
                 let text = format!(
                     "cannot list the members: {error}; nothing was changed. Replacing a member needs a quorum; if a \
                      majority has lost its data, follow docs/recovery.md"
