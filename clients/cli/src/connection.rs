@@ -11,16 +11,16 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use clap::Args;
-use tenure_client::{Client, Error, MemberStatus, Options, TlsFiles, endpoint_url};
-use tonic::service::interceptor::InterceptedService;
+use tenure_client::{Client, Error, Options, TlsFiles, endpoint_url};
+use tenure_proto::etcdserverpb::StatusResponse;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 use self::certificates::Certificates;
-use self::login::{Login, Token};
+use self::login::Login;
 use self::probe::Probe;
-pub use self::probe::{lacks_leader, root_cause, waiting_error};
-use crate::failure::{Failure, waiting_reason};
+pub use self::probe::{find_obstacle, lacks_leader, root_cause, waiting_reason};
+use crate::failure::{Failure, Obstacle};
 use crate::output::warn;
 
 /// Time limit for finding a first member that accepts a connection.
@@ -34,10 +34,6 @@ static CLIENT: OnceLock<Client> = OnceLock::new();
 
 /// The addresses and TLS files from the flags, for [`add_hint`].
 static TARGET: OnceLock<(String, Option<TlsFiles>)> = OnceLock::new();
-
-const UNREACHABLE: &str = "no member is reachable";
-pub const NO_LEADER_FOR_LOGIN: &str =
-    "no leader, which a login needs: make sure that most members run and reach each other";
 
 /// Connection flags.
 #[derive(Args)]
@@ -65,7 +61,7 @@ pub struct Endpoints {
 }
 
 /// A connection to one member, whose calls carry the user's token.
-pub type MemberChannel = InterceptedService<Channel, Token>;
+pub type MemberChannel = tenure_client::Channel;
 
 impl Endpoints {
     /// Returns a client whose calls go to any member that is reachable.
@@ -170,101 +166,69 @@ impl Endpoints {
 
     /// Logs in as `--user`, if that flag is set, and adds the token to all calls.
     pub async fn authenticate(&self, channel: Channel) -> Result<MemberChannel, Failure> {
-        let token = self.login.token(channel.clone()).await?;
-        Ok(InterceptedService::new(channel, token))
+        let login = MemberChannel::logged_in(channel, self.login.user()?).await;
+        login.map_err(|status| Failure::of_login(&status))
     }
 
-    /// Connects to the first member that accepts a connection. Returns its address and the
-    /// connection.
-    pub async fn connect(&self) -> Result<(String, MemberChannel), Failure> {
-        let (address, channel) = self.connect_first().await?;
-        Ok((address, self.authenticate(channel).await?))
+    /// Connects to a voter that serves clients, for a call that must not be repeated or has no time limit.
+    pub async fn connect(&self) -> Result<MemberChannel, Failure> {
+        self.connect_to(self.client()?.find_voter().await?).await
     }
 
-    /// Returns the URL of the first member that accepts a connection.
+    /// Returns the URL of a voter that serves clients, or else of a learner, without logging in.
     pub async fn url(&self) -> Result<String, Failure> {
-        let (address, _) = self.connect_first().await?;
-        Ok(endpoint_url(&address, self.certificates.is_configured())?)
+        self.record_target();
+        let client = self.certificates.client(&self.address_list(), self.timeout_options())?;
+        let _ = CLIENT.set(client.clone());
+
+        match client.find_voter().await {
+            Err(Error::Refused { .. }) => Ok(self.url_of(client.endpoints()[0])),
+            found => Ok(self.url_of(found?)),
+        }
+    }
+}
+
+/// The status of one member, or the reason why it has given none.
+pub struct MemberStatus {
+    pub address: String,
+    pub status: Result<StatusResponse, Error>,
+    obstacle: Option<Obstacle>,
+}
+
+impl MemberStatus {
+    pub fn waiting_reason(&self) -> Option<&str> {
+        self.obstacle.as_ref()?.waiting_reason()
     }
 
-    /// Connects to the first voter that responds and serves clients, without logging in. If there
-    /// is none, returns the first learner or silent member.
-    async fn connect_first(&self) -> Result<(String, Channel), Failure> {
-        let mut errors = Vec::new();
-        let mut waiting = Vec::new();
-        let mut fallback = None;
-        for address in self.addresses() {
-            match probe::dial(self.endpoint(address)?, self.timeout_options().connect_timeout).await {
-                Ok(channel) => {
-                    match probe::probe(channel.clone(), self.timeout_options().connect_timeout).await {
-                        Probe::Responds => return Ok((address.to_owned(), channel)),
-                        Probe::Waits(reason) => waiting.push(describe_waiting(address, &reason)),
-                        Probe::Learner | Probe::Silent => {
-                            fallback = fallback.or(Some((address.to_owned(), channel)));
-                        }
-                    }
-                }
-                Err(cause) => errors.push(format!("{address} ({cause})")),
-            }
-        }
-
-        // Without a better choice, wait for a member that may only be slow.
-        if let Some(connection) = fallback {
-            waiting.iter().for_each(|text| warn(text));
-            return Ok(connection);
-        }
-
-        if !waiting.is_empty() {
-            waiting.extend(errors.iter().map(|error| format!("no response from {error}")));
-            return Err(Failure::unreachable(waiting.join("; ")));
-        }
-        if errors.is_empty() {
-            Err(Failure::failed("--endpoints is empty; expected host:port"))
-        } else {
-            Err(Failure::unreachable(unreachable_message(&errors.join(", "))))
-        }
+    pub fn lacks_leader_for_login(&self) -> bool {
+        self.obstacle == Some(Obstacle::NoLeader)
     }
 }
 
 /// Fetches the status of each member. A login only times out if the member is starting or has no
-/// leader, so this replaces its error with the member's reason or with [`NO_LEADER_FOR_LOGIN`].
+/// leader, so this replaces its error with that obstacle.
 pub async fn fetch_statuses(client: &Client) -> Vec<MemberStatus> {
     let limit = Options::default().attempt_timeout;
     let check = async |address: &str| {
         let (_, files) = TARGET.get()?;
-        let channel = probe::dial(endpoint_with(address, files.as_ref()).ok()?, limit).await.ok()?;
-        match waiting_error(channel.clone()).await {
-            Some(error) => Some(error),
-            None => lacks_leader(channel).await.then(|| NO_LEADER_FOR_LOGIN.to_owned()),
-        }
+        find_obstacle(probe::dial(endpoint_with(address, files.as_ref()).ok()?, limit).await.ok()?).await
     };
     let probes = client.endpoints().into_iter().map(|address| tokio::time::timeout(limit, check(address)));
-    let (mut statuses, probes) = tokio::join!(client.status(), futures::future::join_all(probes));
+    let (statuses, probes) = tokio::join!(client.status(), futures::future::join_all(probes));
 
-    for (member, cause) in statuses.iter_mut().zip(probes) {
-        let has_timed_out =
-            matches!(member.status, Err(Error::Unavailable(_))) && waiting_reason_of(member).is_none();
-        if has_timed_out && let Ok(Some(cause)) = cause {
-            member.status = Err(Error::Unavailable(cause));
+    let statuses = statuses.into_iter().zip(probes).map(|(member, probed)| {
+        let tenure_client::MemberStatus { address, status } = member;
+        match (status, probed.ok().flatten()) {
+            (Err(Error::Unavailable(_)), Some(obstacle)) => {
+                let status = Err(Error::Unavailable(obstacle.to_string()));
+                MemberStatus { address, status, obstacle: Some(obstacle) }
+            }
+            (status, obstacle) => {
+                MemberStatus { address, status, obstacle: obstacle.filter(|one| *one != Obstacle::NoLeader) }
+            }
         }
-    }
-    statuses
-}
-
-pub fn lacks_leader_for_login(member: &MemberStatus) -> bool {
-    matches!(&member.status, Err(Error::Unavailable(text)) if text == NO_LEADER_FOR_LOGIN)
-}
-
-/// Returns the reason why a member waits, from its status or from the failed login.
-pub fn waiting_reason_of(member: &MemberStatus) -> Option<String> {
-    match &member.status {
-        Ok(status) => status.errors.iter().find_map(|error| waiting_reason(error)).map(str::to_owned),
-        // The library appends the address.
-        Err(error) => {
-            let text = error.to_string();
-            waiting_reason(text.trim_end_matches(&format!(" ({})", member.address))).map(str::to_owned)
-        }
-    }
+    });
+    statuses.collect()
 }
 
 pub fn describe_waiting(address: &str, reason: &str) -> String {
@@ -318,8 +282,7 @@ async fn explain_tls_failure(failure: &Failure) -> Option<String> {
     let problem = handshake::diagnose(addresses, files.as_ref()).await?;
 
     // With several members, the command may have failed at another one, or after a write.
-    let keeps_original = addresses.contains(',') && !failure.to_string().starts_with(UNREACHABLE);
-    Some(if keeps_original { format!("{problem} ({failure})") } else { problem })
+    Some(if addresses.contains(',') { format!("{problem} ({failure})") } else { problem })
 }
 
 /// Queries the members' status after a call without a response, which does not reveal the cause.
@@ -332,15 +295,21 @@ async fn explain_outage(failure: &Failure) -> Option<String> {
 
     let (availability, statuses) = tokio::join!(client.try_availability(), fetch_statuses(client));
     if let Some(reasons) = explain_waiting(&statuses) {
-        let is_repeated = waiting_reason(&failure.to_string()).is_some();
+        let is_repeated = statuses
+            .iter()
+            .filter_map(MemberStatus::waiting_reason)
+            .any(|reason| failure.to_string().contains(reason));
         return Some(if is_repeated { reasons } else { format!("{reasons} ({failure})") });
     }
 
     let Some(availability) = availability else {
-        if statuses.iter().any(lacks_leader_for_login) {
-            return Some(format!("{NO_LEADER_FOR_LOGIN} ({failure})"));
+        if statuses.iter().any(MemberStatus::lacks_leader_for_login) {
+            return Some(format!("{} ({failure})", Obstacle::NoLeader));
         }
-        return Some(unreachable_message(&failure.to_string()));
+        return Some(format!(
+            "no member is reachable: {failure}; start one with `tenured`, or a local cluster with `tenure cluster`, \
+             or pass their addresses with --endpoints"
+        ));
     };
     if availability.leader {
         return None;
@@ -365,25 +334,13 @@ async fn explain_outage(failure: &Failure) -> Option<String> {
 fn explain_waiting(statuses: &[MemberStatus]) -> Option<String> {
     let mut reasons = Vec::new();
     for member in statuses {
-        match waiting_reason_of(member) {
-            Some(reason) => reasons.push(describe_waiting(&member.address, &reason)),
+        match member.waiting_reason() {
+            Some(reason) => reasons.push(describe_waiting(&member.address, reason)),
             None if member.status.is_ok() => return None,
             None => {}
         }
     }
     (!reasons.is_empty()).then(|| reasons.join("; "))
-}
-
-/// Adds advice to the connection errors of all endpoints.
-fn unreachable_message(errors: &str) -> String {
-    // rustls reports an untrusted server certificate under this name.
-    if errors.contains("UnknownIssuer") {
-        return format!("{errors}; pass the cluster's CA certificate with --cacert");
-    }
-    format!(
-        "{UNREACHABLE}: {errors}; start one with `tenured`, or a local cluster with `tenure cluster`, or \
-         pass their addresses with --endpoints"
-    )
 }
 
 fn endpoint_with(address: &str, files: Option<&TlsFiles>) -> Result<Endpoint, Failure> {

@@ -6,8 +6,20 @@ use std::process::ExitCode;
 
 use tenure_data::backup;
 
-/// The text that precedes a waiting member's reason, in its status and in its refusals.
-pub const NOT_SERVING: &str = "this member is not serving clients yet: ";
+/// The reason why a member that runs cannot log a user in.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Obstacle {
+    #[error("this member is not serving clients yet: {0}")]
+    Waits(String),
+    #[error("no leader, which a login needs: make sure that most members run and reach each other")]
+    NoLeader,
+}
+
+impl Obstacle {
+    pub fn waiting_reason(&self) -> Option<&str> {
+        if let Obstacle::Waits(reason) = self { Some(reason) } else { None }
+    }
+}
 
 /// The reason why a command failed.
 #[derive(Debug, thiserror::Error)]
@@ -19,10 +31,11 @@ pub struct Failure {
     no_response: bool,
     /// The connection of a request failed. Unlike `no_response`, this outlasts a new message.
     connection_failed: bool,
-    /// The user lacks the permission for a request.
+    /// The user lacks the permission for a request, or the login was refused.
     is_denied: bool,
     /// The same request may succeed later.
     is_temporary: bool,
+    obstacle: Option<Obstacle>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -73,7 +86,7 @@ impl From<tenure_client::Error> for Failure {
     fn from(error: tenure_client::Error) -> Failure {
         let is_temporary = error.is_temporary();
         let failure = match error {
-            tenure_client::Error::Unavailable(_) => {
+            tenure_client::Error::Unavailable(_) | tenure_client::Error::Untrusted(_) => {
                 Failure { no_response: true, connection_failed: true, ..Failure::unreachable(error) }
             }
             tenure_client::Error::Unknown(_) => {
@@ -94,6 +107,12 @@ impl From<tenure_client::Error> for Failure {
     }
 }
 
+impl From<Obstacle> for Failure {
+    fn from(obstacle: Obstacle) -> Failure {
+        Failure { obstacle: Some(obstacle.clone()), ..Failure::unreachable(obstacle) }
+    }
+}
+
 impl Failure {
     fn new(kind: Kind, text: impl fmt::Display) -> Failure {
         Failure {
@@ -103,12 +122,17 @@ impl Failure {
             connection_failed: false,
             is_denied: false,
             is_temporary: false,
+            obstacle: None,
         }
     }
 
     /// Returns whether a request was refused for lack of permission.
     pub fn is_denied(&self) -> bool {
         self.is_denied
+    }
+
+    pub fn obstacle(&self) -> Option<&Obstacle> {
+        self.obstacle.as_ref()
     }
 
     pub fn is_temporary(&self) -> bool {
@@ -136,7 +160,7 @@ impl Failure {
 
     /// Returns whether a member that serves clients has responded with an error.
     pub fn is_refusal(&self) -> bool {
-        !self.may_be_caused_by_tls() && waiting_reason(&self.text).is_none()
+        !self.may_be_caused_by_tls()
     }
 
     /// Returns the first refusal among the failures of several endpoints, or else the first failure.
@@ -166,7 +190,15 @@ impl Failure {
     /// Creates a failure for the status of a call that did not go through the client library.
     pub fn of_call(status: &tonic::Status, text: impl fmt::Display) -> Failure {
         // Only errors of the transport have a source.
-        Failure { connection_failed: status.source().is_some(), ..Failure::failed(text) }
+        let connection_failed = status.source().is_some();
+        let is_temporary = !connection_failed && status.code() == tonic::Code::Unavailable;
+        Failure { connection_failed, is_temporary, ..Failure::failed(text) }
+    }
+
+    /// Like [`Failure::of_call`], for a login. etcd's code for a wrong password is `InvalidArgument`.
+    pub fn of_login(status: &tonic::Status) -> Failure {
+        let is_denied = status.code() == tonic::Code::InvalidArgument;
+        Failure { is_denied, ..Failure::of_call(status, status.message()) }
     }
 
     /// Creates a failure with exit code 2: the arguments are invalid, and nothing was run.
@@ -248,12 +280,6 @@ impl Failure {
     pub fn exit_code(&self) -> ExitCode {
         ExitCode::from(self.kind as u8)
     }
-}
-
-/// Returns the reason from a waiting member's refusal, or from the error in its status. Unlike the
-/// `ErrorInfo` of a refusal, the text is also part of the errors that wrap it.
-pub fn waiting_reason(error: &str) -> Option<&str> {
-    error.split_once(NOT_SERVING).map(|(_, reason)| reason)
 }
 
 #[cfg(test)]

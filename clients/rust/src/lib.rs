@@ -94,6 +94,7 @@ pub use connection::clock::whole_seconds;
 pub use connection::dialer::connect_to_address;
 pub use connection::error::{CLUSTER_CHANGED, Error, TWO_CLUSTERS};
 pub use connection::lifecycle::{ConnectionEvent, ConnectionState};
+pub use connection::login::Channel;
 pub use connection::options::Options;
 #[doc(hidden)]
 pub use connection::simulation;

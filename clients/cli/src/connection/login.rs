@@ -4,12 +4,6 @@ use std::sync::OnceLock;
 
 use clap::Args;
 use tenure_client::Client;
-use tenure_grpc::etcdserverpb::auth_client::AuthClient;
-use tenure_proto::etcdserverpb::AuthenticateRequest;
-use tonic::metadata::{Ascii, MetadataValue};
-use tonic::service::Interceptor;
-use tonic::transport::Channel;
-use tonic::{Code, Request, Status};
 
 use crate::failure::Failure;
 
@@ -90,33 +84,6 @@ impl Login {
 
         let values = [("TENURE_USER", user), ("TENURE_PASSWORD", password)];
         values.into_iter().filter_map(|(name, value)| Some((name, value?.to_owned())))
-    }
-
-    /// Authenticates with a member and returns the token for later calls. The token is empty if no
-    /// user is set or authentication is disabled.
-    pub async fn token(&self, channel: Channel) -> Result<Token, Failure> {
-        let Some((name, password)) = self.user()? else { return Ok(Token(None)) };
-
-        let request = AuthenticateRequest { name, password };
-        match AuthClient::new(channel).authenticate(request).await {
-            Ok(response) => Ok(Token(response.into_inner().token.parse().ok())),
-            // Authentication is off.
-            Err(status) if status.code() == Code::FailedPrecondition => Ok(Token(None)),
-            Err(status) => Err(Failure::of_call(&status, status.message())),
-        }
-    }
-}
-
-/// Adds the authentication token to calls.
-#[derive(Clone)]
-pub struct Token(Option<MetadataValue<Ascii>>);
-
-impl Interceptor for Token {
-    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        if let Some(token) = &self.0 {
-            request.metadata_mut().insert("token", token.clone());
-        }
-        Ok(request)
     }
 }
 

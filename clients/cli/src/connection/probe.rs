@@ -21,7 +21,7 @@ use tonic::codegen::{Service, http};
 use tonic::metadata::MetadataValue;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::failure::{NOT_SERVING, waiting_reason};
+use crate::failure::Obstacle;
 
 const LEARNER_REFUSAL: &str = "etcdserver: rpc not supported for learner";
 /// Minimum time for a lookup. The system's resolver tries its second name server only after 5 s.
@@ -35,8 +35,8 @@ static HOSTS: Resolver<String, SocketAddr> = Resolver::new(OnFailure::Keep);
 pub enum Probe {
     Responds,
     Learner,
-    /// It does not serve clients yet, for this reason.
-    Waits(String),
+    /// It does not serve clients yet.
+    Waits,
     Silent,
 }
 
@@ -80,10 +80,8 @@ pub async fn dial(endpoint: Endpoint, limit: Duration) -> Result<Channel, String
 /// accepts connections.
 pub async fn probe(channel: Channel, limit: Duration) -> Probe {
     let probe = async {
-        if let Err(status) = HealthClient::new(channel.clone()).check(HealthCheckRequest::default()).await
-            && let Some(reason) = waiting_reason(status.message())
-        {
-            return Probe::Waits(reason.to_owned());
+        if waiting_reason(channel.clone()).await.is_some() {
+            return Probe::Waits;
         }
 
         let is_learner = match MaintenanceClient::new(channel.clone()).status(StatusRequest {}).await {
@@ -95,15 +93,22 @@ pub async fn probe(channel: Channel, limit: Duration) -> Probe {
     timeout(limit, probe).await.unwrap_or(Probe::Silent)
 }
 
-/// Returns the error that stands for the reason why a member does not serve yet, if it does not. This
-/// needs no login, which such a member would delay.
-pub async fn waiting_error(mut channel: Channel) -> Option<String> {
+/// Finds out why a member would not complete a login. This needs none.
+pub async fn find_obstacle(channel: Channel) -> Option<Obstacle> {
+    match waiting_reason(channel.clone()).await {
+        Some(reason) => Some(Obstacle::Waits(reason)),
+        None => lacks_leader(channel).await.then_some(Obstacle::NoLeader),
+    }
+}
+
+/// Returns the reason why a member does not serve yet, if it does not. This needs no login, which such
+/// a member would delay.
+pub async fn waiting_reason(mut channel: Channel) -> Option<String> {
     let request = http::Request::get("/version").body(Body::empty()).ok()?;
     poll_fn(|context| channel.poll_ready(context)).await.ok()?;
     let response = channel.call(request).await.ok()?;
 
-    let reason = response.headers().get("tenure-waiting")?.to_str().ok()?;
-    Some(format!("{NOT_SERVING}{reason}"))
+    Some(response.headers().get("tenure-waiting")?.to_str().ok()?.to_owned())
 }
 
 /// Returns whether a member responds, but has no leader. This needs no login.

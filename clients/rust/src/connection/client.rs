@@ -160,6 +160,13 @@ impl Client {
         self.shared.pool.members().iter().map(|member| member.address.as_str()).collect()
     }
 
+    /// Returns the endpoint of a voter that serves clients.
+    pub async fn find_voter(&self) -> Result<&str, Error> {
+        let probe = |channel, _| expect_response(channel);
+        let (route, ()) = self.call_with_retries(Retry::Stateless, Duration::ZERO, probe).await?;
+        Ok(&self.pool().member(route).address)
+    }
+
     /// Asks every member for its status. Members that do not respond are included, with an error.
     /// A member of another cluster returns its status, without an effect on later calls.
     pub async fn status(&self) -> Vec<MemberStatus> {

@@ -132,6 +132,18 @@ impl Channel {
         }
     }
 
+    /// Logs in on an open connection with a name and password, for calls that must reach one member
+    /// or have no time limit. Nothing is sent without a user.
+    pub async fn logged_in(
+        connection: tonic::transport::Channel,
+        user: Option<(String, String)>,
+    ) -> Result<Channel, Status> {
+        let login = Login { user: RwLock::new(user), ..Login::default() };
+        let channel = Channel::new(|| connection.clone(), Arc::new(login));
+        channel.ensure_logged_in().await?;
+        Ok(channel)
+    }
+
     /// Restricts the channel's calls to the cluster of `generation`.
     pub(crate) fn expecting(self, pin: Arc<ClusterPin>, generation: Generation) -> Channel {
         Channel { expected: Some((pin, generation)), ..self }

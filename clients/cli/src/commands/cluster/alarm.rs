@@ -66,7 +66,7 @@ fn alarm_name(alarm: &AlarmMember) -> String {
 
 /// Applies `action` to the alarms of all members and types, and returns those alarms.
 async fn request_alarms(endpoints: &Endpoints, action: AlarmAction) -> Result<Vec<AlarmMember>, Failure> {
-    let (_, channel) = endpoints.connect().await?;
+    let channel = endpoints.connect().await?;
     let request = AlarmRequest { action: action.into(), member_id: 0, alarm: AlarmType::None.into() };
     let response = MaintenanceClient::new(channel).alarm(request).await;
     Ok(response.map_err(|status| status_failure(&status))?.into_inner().alarms)

@@ -30,7 +30,7 @@ pub struct Compact {
 
 impl Compact {
     pub async fn run(self) -> Result<(), Failure> {
-        let (_, channel) = self.endpoints.connect().await?;
+        let channel = self.endpoints.connect().await?;
         let request = CompactionRequest { revision: self.revision, physical: self.physical };
         KvClient::new(channel).compact(request).await.map_err(|status| status_failure(&status))?;
         print_line(&format!("compacted up to revision {}", self.revision))

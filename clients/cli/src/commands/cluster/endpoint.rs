@@ -7,18 +7,15 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use tenure_client::{Client, Error, MemberStatus};
+use tenure_client::{Client, Error};
 use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use tenure_proto::etcdserverpb::StatusRequest;
 use tonic::metadata::MetadataMap;
 
 use super::member;
 use crate::commands::diagnosis::doctor;
-use crate::connection::{
-    Endpoints, NO_LEADER_FOR_LOGIN, describe_waiting, fetch_statuses, lacks_leader_for_login,
-    waiting_reason_of,
-};
-use crate::failure::Failure;
+use crate::connection::{Endpoints, MemberStatus, describe_waiting, fetch_statuses};
+use crate::failure::{Failure, Obstacle};
 use crate::output::table::{Column, Table};
 use crate::output::{self, Output, warn};
 
@@ -224,10 +221,10 @@ fn require_statuses(statuses: &[MemberStatus]) -> Result<(), Failure> {
     let mut problems = Vec::new();
     for member in statuses {
         let Err(error) = &member.status else { continue };
-        match waiting_reason_of(member) {
-            Some(reason) => problems.push(describe_waiting(&member.address, &reason)),
-            None if lacks_leader_for_login(member) => {
-                problems.push(format!("{} has {NO_LEADER_FOR_LOGIN}", member.address));
+        match member.waiting_reason() {
+            Some(reason) => problems.push(describe_waiting(&member.address, reason)),
+            None if member.lacks_leader_for_login() => {
+                problems.push(format!("{} has {}", member.address, Obstacle::NoLeader));
             }
             None if matches!(error, Error::Refused { .. }) => {
                 refusals.push(format!("{}: {error}", member.address))
@@ -258,10 +255,10 @@ pub fn metadata_value<T: FromStr>(metadata: &MetadataMap, key: &str) -> Option<T
 /// Returns a member's table row and its JSON.
 fn describe_status(member: &MemberStatus, metadata: &MetadataMap) -> (Vec<String>, Value) {
     let Ok(status) = &member.status else {
-        let waiting = waiting_reason_of(member);
+        let waiting = member.waiting_reason();
         let role = match waiting {
             Some(_) => "waiting",
-            None if lacks_leader_for_login(member) => "no leader",
+            None if member.lacks_leader_for_login() => "no leader",
             None if matches!(member.status, Err(Error::Refused { .. })) => "refused",
             None => "unreachable",
         };
@@ -306,7 +303,7 @@ fn describe_status(member: &MemberStatus, metadata: &MetadataMap) -> (Vec<String
         "raftTerm": status.raft_term,
         "raftApplied": status.raft_applied_index,
         "errors": status.errors,
-        "waiting": waiting_reason_of(member),
+        "waiting": member.waiting_reason(),
         "tenureVersion": text("tenure-version"),
         "featureLevel": number("tenure-feature-level"),
         "featureLevelLimit": number("tenure-feature-level-limit"),

@@ -13,15 +13,13 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 
-use crate::connection::{Endpoints, MemberChannel};
-use crate::failure::Failure;
+use crate::connection::{Endpoints, MemberChannel, waiting_reason};
+use crate::failure::{Failure, Obstacle};
 
 /// Longest pause between two messages of a snapshot before the member counts as unreachable.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time after which a member that has not responded, or not completed a read, is tried last.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Parts of the errors with which a login fails for lack of a quorum.
-const NO_QUORUM: [&str; 3] = ["request timed out", "no leader", "leader changed"];
 
 /// The metadata by which a backup counts only once it is stored.
 const BACKUP_STAGE: &str = "tenure-backup";
@@ -68,7 +66,7 @@ pub async fn open(endpoints: &Endpoints) -> Result<Download, Failure> {
     }
 
     // A slow member would refuse the same password.
-    if failures.iter().any(|failure| failure.to_string().contains("authentication failed")) {
+    if failures.iter().any(Failure::is_denied) {
         slow.clear();
     }
     for (address, channel) in slow {
@@ -109,8 +107,12 @@ impl<'a> Member<'a> {
         limit: Duration,
     ) -> Option<Result<Member<'a>, Failure>> {
         let query = async {
-            let login = endpoints.authenticate(channel).await;
-            let channel = login.map_err(|failure| explain_login(address, failure))?;
+            let channel = match endpoints.authenticate(channel.clone()).await {
+                Err(failure) if failure.is_temporary() => {
+                    return Err(explain_login(address, channel, failure).await);
+                }
+                login => login?,
+            };
             let response = MaintenanceClient::new(channel.clone()).status(StatusRequest {}).await;
             let response = response.map_err(|status| request_failure(address, &status))?;
             if response.metadata().contains_key("tenure-waiting") {
@@ -184,13 +186,13 @@ async fn is_read_unavailable(channel: MemberChannel) -> bool {
     }
 }
 
-/// Adds the remedy to a login that failed for lack of a quorum.
-fn explain_login(address: &str, failure: Failure) -> Failure {
-    let text = failure.to_string();
-    if !NO_QUORUM.iter().any(|symptom| text.contains(symptom)) {
-        return failure;
+/// Explains a login that failed because the member waits, or else for lack of a quorum.
+async fn explain_login(address: &str, channel: Channel, failure: Failure) -> Failure {
+    if let Some(reason) = waiting_reason(channel).await {
+        return Obstacle::Waits(reason).into();
     }
 
+    let text = failure.to_string();
     failure.with_message(format!(
         "cannot log in at {address} ({text}): a login with a password needs a quorum; use a client \
          certificate, or stop the member and save with --data-dir"

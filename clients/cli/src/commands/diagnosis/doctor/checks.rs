@@ -10,7 +10,6 @@ use tenure_state::raise::{self, Skip};
 
 use super::survey::{Member, Survey};
 use super::verdict;
-use crate::connection::NO_LEADER_FOR_LOGIN;
 use crate::duration::{self, now_unix_ms};
 
 /// Time by which this host's clock may be behind the one that raised the revision.
@@ -121,7 +120,7 @@ fn missing_leader(survey: &Survey) -> Vec<Finding> {
 
     let cut_off = survey.members.iter().filter(|member| match &member.report {
         Ok(report) => !member.is_waiting && report.is_cut_off(),
-        Err(reason) => reason == NO_LEADER_FOR_LOGIN,
+        Err(_) => member.lacks_leader,
     });
     let predicate = "is running but has no connection to a leader";
     let mut findings: Vec<_> =
@@ -164,7 +163,7 @@ fn missing_quorum(survey: &Survey) -> Finding {
 fn missing_members(survey: &Survey) -> impl Iterator<Item = Finding> {
     let started = survey.members.iter().filter(|member| !member.is_waiting && !member.name.is_empty());
     started.filter_map(|member| {
-        let reason = member.report.as_ref().err().filter(|reason| *reason != NO_LEADER_FOR_LOGIN)?;
+        let reason = member.report.as_ref().err().filter(|_| !member.lacks_leader)?;
         if member.refuses {
             let predicate = format!("is running, but cannot be queried: {reason}");
             let remedy = "check the credentials and the certificates of both sides, and read its log";
@@ -264,6 +263,7 @@ mod tests {
             is_learner: false,
             is_waiting: false,
             refuses: false,
+            lacks_leader: false,
             report: Ok(report),
         };
         Survey { members: vec![member], ..Survey::default() }

@@ -165,14 +165,12 @@ impl Listed {
 /// Rewrites the problem of a member that responds to this command, but not to another member. That
 /// one cannot know that it runs.
 fn refine_broken_link(problem: Problem, survey: &Survey) -> Problem {
-    let subject = format!("member {} ", problem.name);
     if problem.code == Code::MemberUnreachable.as_str()
         && let Some((member, _)) = survey.reports().find(|(member, _)| member.label() == problem.name)
-        && let Some(predicate) = problem.message.strip_prefix(&subject)
     {
-        let urls = member.peer_urls.join(",");
-        let (failure, cause) = predicate.split_at(predicate.find(": ").unwrap_or(predicate.len()));
-        let message = format!("{subject}is running, but {failure} at its peer URL {urls}{cause}");
+        let subject = format!("member {} ", problem.name);
+        let running = problem.message.replacen(&subject, &format!("{subject}is running, but "), 1);
+        let message = format!("{running}; its peer URL is {}", member.peer_urls.join(","));
         return Problem { message, remedy: CHECK_LINKS.to_owned(), ..problem };
     }
     problem

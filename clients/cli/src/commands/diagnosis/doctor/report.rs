@@ -14,8 +14,8 @@ use tonic::codegen::http::Request;
 use tonic::transport::Channel;
 
 use super::metrics::Metrics;
-use crate::connection::{Endpoints, NO_LEADER_FOR_LOGIN, lacks_leader, waiting_error};
-use crate::failure::{Failure, waiting_reason};
+use crate::connection::{Endpoints, lacks_leader, waiting_reason};
+use crate::failure::{Failure, Obstacle};
 
 /// Time limit for each call to a member.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -27,6 +27,8 @@ const PAGE_BYTES_MAX: usize = 16 << 20;
 pub struct Report {
     pub address: String,
     pub status: StatusResponse,
+    /// The reason why the member does not serve clients yet.
+    pub waiting: Option<String>,
     pub metrics: Result<Metrics, String>,
     /// The members that this one knows. A learner lists none.
     pub members: Vec<etcdserverpb::Member>,
@@ -45,10 +47,10 @@ impl Report {
         let channel = endpoints.open_channel(address).await?;
 
         // A member that does not serve yet would delay a login, and the check for a leader.
-        let waiting = tokio::time::timeout(CALL_TIMEOUT, waiting_error(channel.clone())).await;
+        let waiting = tokio::time::timeout(CALL_TIMEOUT, waiting_reason(channel.clone())).await;
         let waiting = waiting.map_err(|_| no_response())?;
-        if let Some(error) = waiting.as_ref().filter(|_| endpoints.has_user()) {
-            return Err(Failure::unreachable(error));
+        if let Some(reason) = waiting.clone().filter(|_| endpoints.has_user()) {
+            return Err(Obstacle::Waits(reason).into());
         }
 
         let (login, lacks_leader) = tokio::join!(
@@ -64,7 +66,7 @@ impl Report {
                 )));
             }
             Ok(result) => result?,
-            Err(_) if lacks_leader == Ok(true) => return Err(Failure::unreachable(NO_LEADER_FOR_LOGIN)),
+            Err(_) if lacks_leader == Ok(true) => return Err(Obstacle::NoLeader.into()),
             Err(_) => return Err(no_response()),
         };
 
@@ -89,8 +91,15 @@ impl Report {
         })?;
         let member_list = members.ok().and_then(Result::ok);
 
+        // The member may have begun to serve since the first query.
+        let waiting = status
+            .metadata()
+            .get("tenure-waiting")
+            .and_then(|reason| reason.to_str().ok())
+            .map(str::to_owned);
         Ok(Report {
             address: address.to_owned(),
+            waiting,
             status: status.into_inner(),
             metrics: metrics.unwrap_or_else(|_| Err("the request timed out".to_owned())),
             members: member_list.map(|list| list.into_inner().members).unwrap_or_default(),
@@ -128,16 +137,11 @@ impl Report {
         self.status.header.as_ref().map_or(0, |header| header.member_id)
     }
 
-    /// Returns the reason why the member does not serve clients yet.
-    pub fn waiting_reason(&self) -> Option<&str> {
-        self.status.errors.iter().find_map(|error| waiting_reason(error))
-    }
-
     /// Returns the report with the newest member list: that of the member that has applied the
     /// most, preferably among those that serve. Ignores members that have no cluster yet.
     pub fn with_newest_list<'a>(reports: impl Iterator<Item = &'a Report>) -> Option<&'a Report> {
         let with_list = reports.filter(|report| report.cluster_id() != 0 && !report.members.is_empty());
-        with_list.max_by_key(|report| (report.waiting_reason().is_none(), report.status.raft_applied_index))
+        with_list.max_by_key(|report| (report.waiting.is_none(), report.status.raft_applied_index))
     }
 
     /// Returns the report of a member of cluster 1 that has applied 100 entries.
@@ -152,6 +156,7 @@ impl Report {
                 raft_applied_index: 100,
                 ..Default::default()
             },
+            waiting: None,
             metrics: Err("not read".to_owned()),
             members: listed.iter().map(|&id| etcdserverpb::Member { id, ..Default::default() }).collect(),
         }

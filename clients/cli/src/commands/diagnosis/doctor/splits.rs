@@ -139,7 +139,7 @@ fn different_lists(reports: &[&Report], newest: &Report) -> Option<Split> {
     let contradicts = |report: &&Report| {
         let is_current = report.status.raft_applied_index >= newest.status.raft_applied_index
             || report.status.leader == report.member_id();
-        let has_list = !report.members.is_empty() && report.waiting_reason().is_none();
+        let has_list = !report.members.is_empty() && report.waiting.is_none();
         is_current && has_list && list(report) != list(newest)
     };
     let differing: Vec<&Report> = reports.iter().copied().filter(contradicts).collect();

@@ -12,7 +12,7 @@ use super::metrics::Metrics;
 use super::report::{CALL_TIMEOUT, Report, fetch_metrics};
 use super::splits::{self, Split};
 use crate::connection::Endpoints;
-use crate::failure::{Failure, waiting_reason};
+use crate::failure::{Failure, Obstacle};
 
 /// Everything that the endpoints lead to.
 #[derive(Default)]
@@ -68,6 +68,8 @@ pub struct Member {
     pub is_waiting: bool,
     /// True if it has no report, because it refuses the queries or the TLS handshake fails.
     pub refuses: bool,
+    /// True if it has no report, because a login needs a leader.
+    pub lacks_leader: bool,
     /// The member's state, or the reason why it could not be read.
     pub report: Result<Report, String>,
 }
@@ -347,8 +349,8 @@ impl Response {
     /// Returns the reason why the member waits, from its status or from the failed login.
     fn waiting_reason(&self) -> Option<String> {
         match &self.result {
-            Ok(report) => report.waiting_reason().map(str::to_owned),
-            Err(failure) => waiting_reason(&failure.to_string()).map(str::to_owned),
+            Ok(report) => report.waiting.clone(),
+            Err(failure) => failure.obstacle()?.waiting_reason().map(str::to_owned),
         }
     }
 
@@ -373,6 +375,7 @@ impl Member {
         let reason = response.and_then(Response::waiting_reason);
 
         let mut refuses = false;
+        let mut lacks_leader = false;
         let report = match (response.map(|response| (&response.address, &response.result)), &reason) {
             (None, _) => Err("it advertises no client URL".to_owned()),
             (Some((_, Ok(report))), _) if own.is_some() => Ok(report.clone()),
@@ -381,11 +384,21 @@ impl Member {
             (Some((url, Err(failure))), None) => {
                 let tls_problem = endpoints.tls_problem(url).await;
                 refuses = tls_problem.is_some() || failure.is_refusal();
+                lacks_leader = failure.obstacle() == Some(&Obstacle::NoLeader);
                 Err(tls_problem.unwrap_or_else(|| failure.to_string()))
             }
         };
         let etcdserverpb::Member { id, name, peer_urls, is_learner, .. } = listed.clone();
-        Member { id, name, peer_urls, is_learner, is_waiting: reason.is_some(), refuses, report }
+        Member {
+            id,
+            name,
+            peer_urls,
+            is_learner,
+            is_waiting: reason.is_some(),
+            refuses,
+            lacks_leader,
+            report,
+        }
     }
 
     /// An added member votes only once it has started and caught up.
