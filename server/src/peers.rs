@@ -37,6 +37,8 @@ use secret::Secret;
 pub use silence::Accepted;
 use standby::LaneState;
 
+/// The caller's election timeout in milliseconds.
+const TIMEOUT: &str = "tenure-timeout";
 const CLUSTER: &str = "tenure-cluster";
 const FROM: &str = "tenure-from";
 const TO: &str = "tenure-to";
@@ -241,6 +243,7 @@ impl Peers {
             && self.table.entries.lock().contains_key(&caller.0)
         {
             accepted.traffic.assign_to(&self.traffic_with(caller.0));
+            accepted.allow_timeout(parse_id(call.metadata(), TIMEOUT).unwrap_or(0));
         }
         Ok(call)
     }
@@ -336,6 +339,7 @@ impl Peers {
         metadata.insert(CLUSTER, encode_id(self.table.cluster.0));
         metadata.insert(FROM, encode_id(self.table.local_id.0));
         metadata.insert(TO, encode_id(target));
+        metadata.insert(TIMEOUT, encode_id(self.table.timeout.as_millis() as u64));
 
         let header =
             MetadataValue::try_from(self.table.incarnations.header()).expect("the header is visible ASCII");

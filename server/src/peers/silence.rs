@@ -1,10 +1,13 @@
-//! Closes an accepted connection whose caller has fallen silent. A caller pings after one election
-//! timeout without a message from this member, so this member need not ping as well.
+//! Closes an accepted connection whose caller has fallen silent. A caller pings after one of its own
+//! election timeouts without a message from this member, and names that timeout in each call.
+//!
+//! This member's own ping cannot replace this. Its one time limit would have to allow for snapshots, and
+//! would then notice too late that a leader can no longer be reached.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -15,12 +18,17 @@ use tonic::transport::server::Connected;
 use super::Lane;
 use crate::transport::traffic::ConnectionTraffic;
 
+/// Above the longest election timeout that a member accepts.
+const TIMEOUT_MS_MAX: u64 = 60_000;
+
 /// The facts about its connection that a call of another member carries.
 #[derive(Clone)]
 pub struct Accepted {
     pub traffic: Arc<ConnectionTraffic>,
     /// Number of election timeouts for which the connection may be silent.
     silent_timeouts_max: Arc<AtomicU32>,
+    /// The longer one of the two members' election timeouts.
+    timeout_ms: Arc<AtomicU64>,
 }
 
 impl Accepted {
@@ -28,13 +36,17 @@ impl Accepted {
     pub fn set_lane(&self, lane: Lane) {
         self.silent_timeouts_max.store(lane.silent_timeouts_max(), Ordering::Relaxed);
     }
+
+    /// Allows for the caller's election timeout, if that is the longer one.
+    pub fn allow_timeout(&self, timeout_ms: u64) {
+        self.timeout_ms.fetch_max(timeout_ms.min(TIMEOUT_MS_MAX), Ordering::Relaxed);
+    }
 }
 
 /// A connection that fails once nothing was read or written for too long.
 pub struct SilenceLimit<S> {
     connection: S,
     accepted: Accepted,
-    election_timeout: Duration,
     /// `None` until the first bytes, because the TLS handshake has a time limit of its own.
     active_at: Option<Instant>,
     timer: Pin<Box<Sleep>>,
@@ -43,10 +55,10 @@ pub struct SilenceLimit<S> {
 impl<S: Connected<ConnectInfo = Arc<ConnectionTraffic>>> SilenceLimit<S> {
     pub fn new(connection: S, election_timeout: Duration) -> SilenceLimit<S> {
         let silent_timeouts_max = Arc::new(AtomicU32::new(Lane::Control.silent_timeouts_max()));
+        let timeout_ms = Arc::new(AtomicU64::new(election_timeout.as_millis() as u64));
         SilenceLimit {
-            accepted: Accepted { traffic: connection.connect_info(), silent_timeouts_max },
+            accepted: Accepted { traffic: connection.connect_info(), silent_timeouts_max, timeout_ms },
             connection,
-            election_timeout,
             active_at: None,
             timer: Box::pin(sleep(election_timeout)),
         }
@@ -65,7 +77,8 @@ impl<S> SilenceLimit<S> {
     fn is_overdue(&mut self, context: &mut Context<'_>) -> bool {
         let Some(active_at) = self.active_at else { return false };
         while self.timer.as_mut().poll(context).is_ready() {
-            let limit = self.election_timeout * self.accepted.silent_timeouts_max.load(Ordering::Relaxed);
+            let timeout = Duration::from_millis(self.accepted.timeout_ms.load(Ordering::Relaxed));
+            let limit = timeout * self.accepted.silent_timeouts_max.load(Ordering::Relaxed);
             if active_at.elapsed() >= limit {
                 return true;
             }
@@ -141,10 +154,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn connection_lasts_as_long_as_its_caller_waits() -> io::Result<()> {
-        for (lane, timeouts) in [(Lane::Control, 2), (Lane::Snapshot, 16)] {
+        for (lane, caller_ms, timeouts) in
+            [(Lane::Control, 100, 2), (Lane::Snapshot, 1_000, 16), (Lane::Control, 4_000, 8)]
+        {
             let (local, mut remote) = tokio::io::duplex(100);
             let mut limited = SilenceLimit::new(Counted::new(local, ConnectionTraffic::default()), ELECTION);
             limited.connect_info().set_lane(lane);
+            limited.connect_info().allow_timeout(caller_ms);
 
             // A message that arrived during a long pause of this process is still read.
             for _ in 0..2 {
