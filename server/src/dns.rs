@@ -103,7 +103,7 @@ impl Dns {
         Dns {
             settings: settings.clone(),
             directory: Directory::new(settings, node),
-            hosts: Hosts::new(node.clock.clone(), hosts::system_lookup),
+            hosts: Hosts::new(hosts::system_lookup),
             view: node.view.clone(),
             clock: node.clock.clone(),
             leadership: node.consensus.leadership(),
@@ -212,7 +212,8 @@ impl Dns {
             let mut window = targets.window(kind, client, count);
             offload::charge(window.len()).await;
             if matches!(kind, RecordType::A | RecordType::AAAA | RecordType::CNAME | RecordType::SRV) {
-                self.hosts.resolve(&mut window, client, since_ms).await;
+                let waited = Duration::from_millis(self.clock.now_ms() - since_ms);
+                self.hosts.resolve(&mut window, client, hosts::PATIENCE.saturating_sub(waited)).await;
             }
 
             let response = answers::choose(request, targets, &window, &self.settings.domain, &mut rng);

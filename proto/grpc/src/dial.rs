@@ -9,14 +9,16 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::{Mutex, MutexGuard};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 /// Time after which the next address is tried beside one that has not responded (RFC 8305).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// Time that a caller waits for a lookup if the result of an earlier one is known.
 pub const LOOKUP_WAIT: Duration = Duration::from_millis(100);
-/// Number of names at which a [`Resolver`] forgets all of them.
-const NAMES_MAX: usize = 16_384;
+/// Number of names at which a [`Resolver`] forgets the idle ones, or all if half of them remain.
+const NAMES_MAX: usize = 40_000;
+/// Time without a lookup after which a name is idle.
+const IDLE: Duration = Duration::from_secs(60);
 
 /// A lookup in progress.
 pub type Lookup<T> = BoxFuture<'static, io::Result<Vec<T>>>;
@@ -36,13 +38,15 @@ pub struct Resolved<T> {
     /// Held during a lookup, so that a name server that hangs occupies only one thread.
     looking_up: Arc<tokio::sync::Mutex<()>>,
     known: Arc<Mutex<Vec<T>>>,
+    /// When the latest lookup was requested.
+    requested: Arc<Mutex<Option<Instant>>>,
     on_failure: OnFailure,
 }
 
 impl<T: Clone + PartialEq + Send + 'static> Resolved<T> {
     /// Creates an empty result.
     pub fn new(on_failure: OnFailure) -> Resolved<T> {
-        Resolved { looking_up: Arc::default(), known: Arc::default(), on_failure }
+        Resolved { looking_up: Arc::default(), known: Arc::default(), requested: Arc::default(), on_failure }
     }
 
     /// Returns the latest result. Later lookups keep the order that the caller gives it.
@@ -53,6 +57,7 @@ impl<T: Clone + PartialEq + Send + 'static> Resolved<T> {
     /// Looks the name up again. Returns the earlier result if there is one, and the lookup takes longer
     /// than [`LOOKUP_WAIT`]. The lookup outlasts this call, so that a late answer serves the next one.
     pub async fn refresh(&self, lookup: impl FnOnce() -> Lookup<T>) -> io::Result<Vec<T>> {
+        *self.requested.lock() = Some(Instant::now());
         let is_first = self.known().is_empty();
         let turn = self.looking_up.clone();
         let turn = if is_first { Some(turn.lock_owned().await) } else { turn.try_lock_owned().ok() };
@@ -74,6 +79,26 @@ impl<T: Clone + PartialEq + Send + 'static> Resolved<T> {
             result??;
         }
         Ok(known)
+    }
+
+    /// Like [`Resolved::refresh`], but starts at most one lookup in `interval`. Without an earlier result,
+    /// it returns nothing once that lookup has failed or has taken `patience`.
+    pub async fn recent(
+        &self,
+        interval: Duration,
+        patience: Duration,
+        lookup: impl FnOnce() -> Lookup<T>,
+    ) -> Vec<T> {
+        let requested = self.requested.lock().filter(|requested| requested.elapsed() < interval);
+        let is_unknown = self.known().is_empty();
+        match requested {
+            None => drop(timeout(patience, self.refresh(lookup)).await),
+            Some(requested) if is_unknown => {
+                drop(timeout_at(requested + patience, self.looking_up.lock()).await)
+            }
+            Some(_) => {}
+        }
+        self.known().clone()
     }
 
     fn store(&self, result: io::Result<Vec<T>>) -> io::Result<()> {
@@ -105,16 +130,21 @@ impl<K: Ord, T: Clone + PartialEq + Send + 'static> Resolver<K, T> {
         Resolver { names: Mutex::new(BTreeMap::new()), on_failure }
     }
 
-    /// Calls [`Resolved::refresh`] for `name`.
-    pub async fn resolve(&self, name: K, lookup: impl FnOnce() -> Lookup<T>) -> io::Result<Vec<T>> {
-        let resolved = {
-            let mut names = self.names.lock();
-            if names.len() >= NAMES_MAX {
+    /// Returns the shared result for `name`.
+    pub fn entry(&self, name: K) -> Resolved<T> {
+        let mut names = self.names.lock();
+        if names.len() >= NAMES_MAX {
+            names.retain(|_, one| one.requested.lock().is_some_and(|requested| requested.elapsed() < IDLE));
+            if names.len() > NAMES_MAX / 2 {
                 names.clear();
             }
-            names.entry(name).or_insert_with(|| Resolved::new(self.on_failure)).clone()
-        };
-        resolved.refresh(lookup).await
+        }
+        names.entry(name).or_insert_with(|| Resolved::new(self.on_failure)).clone()
+    }
+
+    /// Calls [`Resolved::refresh`] for `name`.
+    pub async fn resolve(&self, name: K, lookup: impl FnOnce() -> Lookup<T>) -> io::Result<Vec<T>> {
+        self.entry(name).refresh(lookup).await
     }
 }
 
@@ -183,6 +213,26 @@ mod tests {
 
         sleep(SLOW).await;
         assert_eq!(*resolved.known(), [2]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn recent_result_is_reused_and_a_stalled_lookup_delays_only_briefly() {
+        let resolved = Resolved::new(OnFailure::Keep);
+        let patience = SLOW / 10;
+        let query = async |delay, found| {
+            let started = Instant::now();
+            (resolved.recent(2 * SLOW, patience, answer(delay, found)).await, started.elapsed())
+        };
+
+        assert_eq!(query(SLOW, Some(1)).await, (vec![], patience));
+        assert_eq!(query(SLOW, Some(9)).await, (vec![], Duration::ZERO));
+        sleep(SLOW).await;
+        assert_eq!(query(Duration::ZERO, Some(9)).await, (vec![1], Duration::ZERO));
+
+        sleep(SLOW).await;
+        assert_eq!(query(SLOW, None).await, (vec![1], LOOKUP_WAIT));
+        sleep(2 * SLOW).await;
+        assert_eq!(query(Duration::ZERO, Some(2)).await, (vec![2], Duration::ZERO));
     }
 
     #[tokio::test(start_paused = true)]

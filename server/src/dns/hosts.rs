@@ -7,25 +7,23 @@
 //! until the resolver gives a definite answer.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use dns_lookup::{AddrFamily, AddrInfoHints, LookupErrorKind, SockType};
-use parking_lot::Mutex;
-use tokio::sync::{Semaphore, watch};
+use futures::FutureExt;
+use futures::future::join_all;
+use tenure_grpc::dial::Resolver;
+use tokio::sync::Semaphore;
 
 use super::target::{Host, Target};
-use crate::runtime::clock::Clock;
 
 /// Time after which a query starts a new lookup. The system's resolver does not report TTLs.
-const REFRESH_MS: u64 = 5_000;
-/// Time from the start of a lookup for which queries wait for its result.
-const WAIT_MS: u64 = 500;
-/// Time without a query after which a name may be evicted.
-const IDLE_MS: u64 = 60_000;
-const NAMES_MAX: usize = 20_000;
+const REFRESH: Duration = Duration::from_secs(5);
+/// Time for which a query waits for names without an earlier result.
+pub const PATIENCE: Duration = Duration::from_millis(500);
 /// Maximum number of lookups that run at a time, each on a blocking thread.
 const LOOKUPS_MAX: usize = 16;
 
@@ -34,109 +32,48 @@ const LOOKUPS_MAX: usize = 16;
 pub type Lookup = fn(&str, Option<AddrFamily>) -> Option<Vec<IpAddr>>;
 
 pub struct Hosts {
-    clock: Arc<dyn Clock>,
     lookup: Lookup,
     permits: Arc<Semaphore>,
-    entries: Mutex<BTreeMap<String, watch::Sender<Entry>>>,
-}
-
-#[derive(Default)]
-struct Entry {
-    /// The last definite result, sorted with IPv4 first.
-    addresses: Vec<IpAddr>,
-    /// When the latest lookup was requested.
-    started_ms: u64,
-    in_progress: bool,
+    names: Resolver<String, IpAddr>,
 }
 
 impl Hosts {
-    pub fn new(clock: Arc<dyn Clock>, lookup: Lookup) -> Hosts {
-        Hosts { clock, lookup, permits: Arc::new(Semaphore::new(LOOKUPS_MAX)), entries: Mutex::default() }
+    pub fn new(lookup: Lookup) -> Hosts {
+        Hosts { lookup, permits: Arc::new(Semaphore::new(LOOKUPS_MAX)), names: Resolver::default() }
     }
 
-    /// Fills in the addresses of the targets that have a host name. Waits until at most
-    /// [`WAIT_MS`] after `since_ms`.
-    pub async fn resolve(&self, targets: &mut [Cow<'_, Target>], client: IpAddr, since_ms: u64) {
-        let deadline_ms = since_ms + WAIT_MS;
-        self.evict_idle();
-
-        // Start all lookups before waiting for the first.
-        let mut pending = Vec::new();
-        for target in targets {
-            if let Host::Name(name) = &target.host
-                && let Some(entry) = self.subscribe(name)
-            {
-                pending.push((target.to_mut(), entry));
-            }
-        }
-
-        // Wait only for recent lookups, so that a slow one does not delay every query.
-        for (target, mut entry) in pending {
-            let until_ms = deadline_ms.min(entry.borrow().started_ms + WAIT_MS);
-            let remaining = Duration::from_millis(until_ms.saturating_sub(self.clock.now_ms()));
-            if !remaining.is_zero() {
-                let _ = tokio::time::timeout(remaining, entry.wait_for(|entry| !entry.in_progress)).await;
-            }
-
+    /// Fills in the addresses of the targets that have a host name, sorted with IPv4 first. Waits for
+    /// at most `patience`.
+    pub async fn resolve(&self, targets: &mut [Cow<'_, Target>], client: IpAddr, patience: Duration) {
+        let named = targets.iter_mut().filter_map(|target| match &target.host {
+            Host::Name(name) => Some((name.clone(), target.to_mut())),
+            _ => None,
+        });
+        join_all(named.map(|(name, target)| async move {
             // Many machines map their own name to a loopback address, which is wrong elsewhere.
             // A query from loopback may have been forwarded for another machine.
-            let is_localhost =
-                matches!(&target.host, Host::Name(name) if name.rsplit('.').next() == Some("localhost"));
-            let allows_loopback = is_localhost && client.is_loopback();
-            target.addresses.clone_from(&entry.borrow().addresses);
+            let allows_loopback = name.rsplit('.').next() == Some("localhost") && client.is_loopback();
+            target.addresses = self.addresses(name, patience).await;
             target.addresses.retain(|address| allows_loopback || !address.is_loopback());
-        }
+            target.addresses.sort_unstable();
+        }))
+        .await;
     }
 
-    /// Removes the names that are no longer queried, if the table is full.
-    fn evict_idle(&self) {
-        let now_ms = self.clock.now_ms();
-        let mut entries = self.entries.lock();
-        if entries.len() >= NAMES_MAX {
-            entries.retain(|_, entry| {
-                entry.borrow().in_progress || now_ms < entry.borrow().started_ms + IDLE_MS
-            });
-        }
-    }
-
-    /// Returns the entry of a name, and starts a lookup if one is due. Returns `None` if the table
-    /// is full.
-    fn subscribe(&self, name: &str) -> Option<watch::Receiver<Entry>> {
-        let now_ms = self.clock.now_ms();
-        let mut entries = self.entries.lock();
-        let is_due = match entries.get(name).map(watch::Sender::borrow) {
-            Some(entry) => !entry.in_progress && now_ms >= entry.started_ms + REFRESH_MS,
-            None if entries.len() >= NAMES_MAX => return None,
-            None => true,
+    async fn addresses(&self, name: String, patience: Duration) -> Vec<IpAddr> {
+        let entry = self.names.entry(name.clone());
+        let start = || {
+            let (lookup, permits, previous) = (self.lookup, self.permits.clone(), entry.known().clone());
+            async move {
+                let _permit = permits.acquire().await;
+                let found =
+                    tenure_nss::lookups::run(move || confirmed_lookup(&name, &previous, lookup)).await?;
+                found.ok_or_else(|| io::Error::other("the lookup has failed"))
+            }
+            .boxed()
         };
-
-        let entry = entries.entry(name.to_owned()).or_default();
-        if is_due {
-            entry.send_modify(|entry| {
-                entry.started_ms = now_ms;
-                entry.in_progress = true;
-            });
-            tokio::spawn(refresh(name.to_owned(), entry.clone(), self.lookup, self.permits.clone()));
-        }
-        Some(entry.subscribe())
+        entry.recent(REFRESH, patience, start).await
     }
-}
-
-/// Looks up a name, and stores the result in its entry. A failed lookup keeps the previous
-/// addresses.
-async fn refresh(name: String, entry: watch::Sender<Entry>, lookup: Lookup, permits: Arc<Semaphore>) {
-    let _permit = permits.acquire().await;
-    let previous = entry.borrow().addresses.clone();
-    let result = tenure_nss::lookups::run(move || confirmed_lookup(&name, &previous, lookup)).await;
-
-    entry.send_modify(|entry| {
-        if let Ok(Some(mut addresses)) = result {
-            addresses.sort_unstable();
-            addresses.dedup();
-            entry.addresses = addresses;
-        }
-        entry.in_progress = false;
-    });
 }
 
 /// Looks up a name, and keeps the `previous` addresses of a family unless they are definitely gone.
@@ -186,39 +123,36 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
-    use crate::runtime::clock::ManualClock;
 
     const REMOTE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1));
     const LOOPBACK: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
     async fn query(hosts: &Hosts, client: IpAddr) -> Vec<IpAddr> {
         let mut targets = [Cow::Owned(Target::host_only(Host::parse("db")))];
-        hosts.resolve(&mut targets, client, hosts.clock.now_ms()).await;
+        hosts.resolve(&mut targets, client, PATIENCE).await;
         targets[0].addresses.clone()
     }
 
     /// Returns the result of a query after any lookup that is due has ended.
     async fn resolve(hosts: &Hosts, client: IpAddr) -> Vec<IpAddr> {
         query(hosts, client).await;
-        let mut entry = hosts.entries.lock()["db"].subscribe();
-        entry.wait_for(|entry| !entry.in_progress).await.unwrap();
+        drop(hosts.permits.acquire_many(LOOKUPS_MAX as u32).await.unwrap());
         query(hosts, client).await
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn cached_addresses_are_kept_only_on_temporary_lookup_failures() {
-        let clock = Arc::new(ManualClock::starting_at(0));
-        let mut hosts = Hosts::new(clock.clone(), |_, _| Some(vec![LOOPBACK, REMOTE]));
+        let mut hosts = Hosts::new(|_, _| Some(vec![LOOPBACK, REMOTE]));
         assert_eq!(resolve(&hosts, LOOPBACK).await, [REMOTE], "the client may be a forwarder");
         assert_eq!(resolve(&hosts, REMOTE).await, [REMOTE]);
 
         hosts.lookup = |_, _| None;
-        clock.advance(REFRESH_MS);
+        tokio::time::advance(REFRESH).await;
         assert_eq!(resolve(&hosts, REMOTE).await, [REMOTE]);
 
         hosts.lookup = |_, _| Some(Vec::new());
         assert_eq!(resolve(&hosts, REMOTE).await, [REMOTE], "the result is cached");
-        clock.advance(REFRESH_MS);
+        tokio::time::advance(REFRESH).await;
         assert!(resolve(&hosts, REMOTE).await.is_empty());
     }
 
@@ -235,12 +169,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn stalled_lookup_does_not_stall_queries() {
-        let clock = Arc::new(ManualClock::starting_at(0));
-        let hosts = Hosts::new(clock.clone(), |_, _| Some(vec![REMOTE]));
+        let hosts = Hosts::new(|_, _| Some(vec![REMOTE]));
         assert_eq!(resolve(&hosts, REMOTE).await, [REMOTE]);
 
         let _all_permits = hosts.permits.acquire_many(LOOKUPS_MAX as u32).await.unwrap();
-        clock.advance(REFRESH_MS);
+        tokio::time::advance(REFRESH).await;
         assert_eq!(query(&hosts, REMOTE).await, [REMOTE]);
     }
 }

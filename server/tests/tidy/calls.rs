@@ -21,6 +21,7 @@ pub const RESTRICTED_CALLS: &[RestrictedCall] = &[
             // These only set the runtime's timers for connections.
             "server/src/peers/silence.rs",
             "server/src/transport/net.rs",
+            "proto/grpc/src/dial.rs",
             // The clocks of its threads show the simulated time.
             "server/sim/",
             "clients/rust/src/connection/clock.rs",

@@ -1,4 +1,5 @@
-//! Name lookups with the system's resolver.
+//! Name lookups with the system's resolver. `hickory-resolver` would not find the names from mDNS,
+//! LDAP or `myhostname`, which builds from source resolve.
 //!
 //! A static glibc still loads the modules that `/etc/nsswitch.conf` names, such as `myhostname` or
 //! `mdns4_minimal`, and with them the host's own glibc. If that is another version, the process
