@@ -150,6 +150,7 @@ impl Secure {
     /// how to install them. Writes nothing until all new and existing files have been verified.
     pub async fn run(mut self) -> Result<(), Failure> {
         let is_for_users = self.hosts.is_empty() && !self.users.is_empty();
+        earlier::check_syntax(&self.out)?;
         self.recall_options()?;
         let bundle = Bundle::load(&self)?;
         self.check_arguments(if bundle.is_some() { 2 } else { 1 })?;

@@ -4,11 +4,12 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use tenure_units::yaml::{self, Content};
+use tenure_units::yaml::{self, Content, SyntaxError};
 
 use super::files::{self, KeyFiles, PendingFiles};
 use super::renewal::Issued;
 use super::{CONFIG_FILE, Host, parse_host};
+use crate::failure::Failure;
 
 /// Keeps the members' additional names, one per line, for when all their certificates are removed.
 const NAMES_FILE: &str = ".names";
@@ -20,6 +21,16 @@ pub fn host_directories(out: &Path) -> Vec<PathBuf> {
         entries.map(|entry| entry.path()).filter(|path| path.join(CONFIG_FILE).exists()).collect();
     directories.sort();
     directories
+}
+
+/// Fails if a host's configuration file cannot be read, because all its settings would seem absent.
+pub fn check_syntax(out: &Path) -> Result<(), Failure> {
+    for path in host_directories(out).iter().map(|directory| directory.join(CONFIG_FILE)) {
+        yaml::parse_document(&files::read(&path)?.unwrap_or_default()).map_err(|SyntaxError { line, message }| {
+            Failure::failed(format!("{}:{line}: {message}; correct the file, or remove it", path.display()))
+        })?;
+    }
+    Ok(())
 }
 
 /// Returns a setting of a host's configuration file, which the user may have edited. `keys` lead to
