@@ -4,6 +4,7 @@ mod denials;
 pub mod history;
 pub mod ls;
 pub mod policy;
+pub mod queries;
 pub mod retire;
 pub mod show;
 pub mod ui;

@@ -7,7 +7,7 @@ use tenure_client::proto::tenure::v1::transfer_event::{Phase, Reason};
 use tenure_client::proto::tenure::v1::{Candidate, ElectionTerm, TransferRequest};
 use tenure_client::whole_seconds;
 
-use crate::commands::inspection::show;
+use crate::commands::inspection::queries;
 use crate::commands::revocation::announce_confirmation_wait;
 use crate::connection::Endpoints;
 use crate::failure::Failure;
@@ -68,7 +68,7 @@ impl Transfer {
 
         // The transfer ID must be unique, so it combines the host name, the process ID and the
         // current leader's fencing token.
-        let state = show::inspect_election(&client, &self.name).await?;
+        let state = queries::inspect_election(&client, &self.name).await?;
         let quorum = state.policy.map_or(0, |policy| policy.quorum());
         let ElectionTerm { epoch, token, leader, .. } = state.term.unwrap_or_default();
         let request = TransferRequest {

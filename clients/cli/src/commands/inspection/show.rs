@@ -7,17 +7,15 @@ use tenure_client::proto::tenure::v1::*;
 use tenure_recipes::election::is_starting;
 
 use super::denials::Denials;
+use super::queries::{inspect_election, inspect_lock, leader_process, warn_if_cut};
 use super::why;
 use crate::connection::Endpoints;
+use crate::duration;
 use crate::failure::Failure;
 use crate::output::elections::{CANDIDATES, TERMS, format_leader};
 use crate::output::jobs::{JOBS, LastRun};
 use crate::output::locks::{self, HOLDERS, LOCKS};
-use crate::output::{Format, Output, escape, instances, print_json, print_line, problems, warn};
-use crate::{duration, labels};
-
-/// Maximum number of holders, and of waiters, that a member lists.
-const LISTED_MAX: i64 = 1_000;
+use crate::output::{Format, Output, escape, instances, print_json, print_line, problems};
 
 const SHOW: &str = "\
 Shows every lock, election and service with this name. For the lock of a job that runs with
@@ -146,18 +144,6 @@ fn lock_text(state: &InspectLockResponse, summary: &LockSummary) -> String {
     text
 }
 
-pub async fn inspect_lock(client: &Client, name: &str) -> Result<InspectLockResponse, Failure> {
-    let request = InspectLockRequest { name: name.to_owned(), limit: LISTED_MAX };
-    Ok(client.admin().inspect_lock(request).await?)
-}
-
-/// Warns if a list from [`inspect_lock`] has reached its limit, and lacks some of the `total`.
-pub fn warn_if_cut(kind: &str, listed: usize, total: i64) {
-    if listed as i64 == LISTED_MAX && total > LISTED_MAX {
-        warn(&format!("only {LISTED_MAX} of the {total} {kind} are listed"));
-    }
-}
-
 /// Returns the election as text and JSON, or `None` if it has never had a leader and has no
 /// candidates.
 async fn describe_election(client: &Client, name: &str) -> Result<Option<(String, Value)>, Failure> {
@@ -213,18 +199,4 @@ fn leadership_text(name: &str, state: &ElectionLeaderResponse) -> String {
         text.push_str(&format!("\nhandover to {} requested", escape(&handover.to_candidate_id)));
     }
     text
-}
-
-pub async fn inspect_election(client: &Client, name: &str) -> Result<ElectionLeaderResponse, Failure> {
-    let request = ElectionLeaderRequest { name: name.to_owned(), detail: true };
-    Ok(client.admin().election(request).await?)
-}
-
-/// Returns the leader's `host:pid`, if its labels provide them. A revoked leader counts for as long
-/// as the election waits for it to stop.
-pub fn leader_process(state: &ElectionLeaderResponse) -> Option<String> {
-    let may_be_running = !state.vacant || state.pause() == election_leader_response::Pause::Revocation;
-    let leader = state.term.as_ref()?.leader.as_ref()?;
-    (may_be_running && leader.labels.contains_key("pid"))
-        .then(|| labels::display_name(&leader.labels, &leader.id))
 }

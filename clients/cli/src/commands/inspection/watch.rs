@@ -16,7 +16,7 @@ use tenure_client::proto::tenure::v1::watch_instances_response::Event;
 use tenure_client::proto::tenure::v1::*;
 use tenure_client::{Client, ObserverEvent};
 
-use super::show::inspect_lock;
+use super::queries::inspect_lock;
 use crate::commands::keys::{key_bytes, pair_json};
 use crate::connection::Endpoints;
 use crate::failure::Failure;

@@ -11,7 +11,7 @@ use tenure_client::proto::tenure::v1::{
 use tenure_recipes::election::is_starting;
 
 use super::denials::Denials;
-use super::show::{inspect_election, inspect_lock, leader_process};
+use super::queries::{inspect_election, inspect_lock, leader_process};
 use crate::connection::Endpoints;
 use crate::failure::Failure;
 use crate::output::elections::format_leader;

@@ -5,7 +5,7 @@ use tenure_client::Client;
 use tenure_client::proto::tenure::v1::depose_response::Outcome;
 use tenure_client::proto::tenure::v1::{BreakLockRequest, DeposeRequest};
 
-use crate::commands::inspection::show::inspect_election;
+use crate::commands::inspection::queries::inspect_election;
 use crate::commands::revocation::announce_wait;
 use crate::connection::Endpoints;
 use crate::failure::Failure;

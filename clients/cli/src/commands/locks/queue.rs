@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use crate::commands::inspection::show::{inspect_lock, warn_if_cut};
+use crate::commands::inspection::queries::{inspect_lock, warn_if_cut};
 use crate::connection::Endpoints;
 use crate::failure::Failure;
 use crate::output::{Output, locks};

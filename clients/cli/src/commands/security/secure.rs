@@ -7,6 +7,8 @@
 //! ca         loads or generates the CA, and signs
 //! data_dir   chooses the data directory for new configuration files
 //! earlier    recalls the options of a bundle from its files
+//! flags      the options
+//! host       a member's name and addresses
 //! lines      replaces single settings in a file
 //! prometheus keeps the targets of a bundle's Prometheus current
 //! renewal    issues existing certificates again
@@ -21,6 +23,8 @@ mod ca;
 mod data_dir;
 mod earlier;
 mod files;
+mod flags;
+mod host;
 mod lines;
 mod prometheus;
 mod renewal;
@@ -29,121 +33,24 @@ mod verify;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
-
-use clap::Args;
-use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyUsagePurpose};
+use std::path::Path;
 
 use crate::failure::Failure;
 use crate::output::{print_line, warn};
-use bundle::{BACKUP_USER, Bundle, BundleArgs};
-use ca::Ca;
-use files::{KeyFiles, PendingFiles};
+use bundle::{BACKUP_USER, Bundle};
+use ca::{Ca, certificate_parameters};
+use files::{CONFIG_FILE, KeyFiles, PendingFiles, ROOT};
+use flags::MEMBER_COMMON_NAME;
+pub use flags::Secure;
+use host::Host;
+use lines::quote_yaml;
 use renewal::Renewed;
 use rotation::Step;
 use verify::Subject;
 
-const EXAMPLES: &str = "\
-Writes a CA, a directory for each host with its certificate and configuration file, and a client
-certificate for the administrator, root. The common name of a client certificate is its user name.
-
-Rerunning the command adds missing files, and renews the certificates that expire within 30 days or
-the last tenth of their lifetime. To renew one earlier, remove it and its key, and repeat the command
-that created it, with its --names or --users. Servers reload the files without a restart. To use your
-own CA, first put its ca.crt and ca.key into the output directory. Nothing is written unless all new
-and existing certificates verify against the CA.
-
-With --bundle, each directory also has a script that sets up its host, with hourly backups. To add
-or replace a host, rerun the command with all current members; it updates their lists. To rotate to
-a CA of your own, put it into .next-ca.crt and .next-ca.key before --rotate-ca trust.
-
-Examples:
-  tenure secure --hosts 10.0.0.1,10.0.0.2,10.0.0.3 --bundle --backup-to s3:backups --rclone-config rclone.conf
-  tenure secure --hosts 10.0.0.1,10.0.0.2,10.0.0.3
-  tenure secure --hosts a=db1.example:2379,b=db2.example:2379,c=db3.example:2379 --users patroni,deploy
-  tenure secure --users backup
-  tenure secure                     # renew what is due
-  tenure secure --rotate-ca trust";
-
-const CLIENT_PORT: u16 = 2379;
-/// Common name of the members' certificates. Members accept no other one from each other, because a
-/// client's certificate comes from the same CA.
-const MEMBER_COMMON_NAME: &str = "tenure-member";
-const INSTALLED_IN_DEFAULT: &str = "/etc/tenure";
-const DAYS_DEFAULT: u32 = 1825;
-const ROOT: &str = "root";
-const CONFIG_FILE: &str = "tenured.yml";
 /// Names that are added to a member's certificate if the CA's name constraints permit, in the order
 /// in which they are tried.
 const LOOPBACK_NAMES: [&[&str]; 4] = [&["localhost", "127.0.0.1"], &["127.0.0.1"], &["localhost"], &[]];
-
-#[derive(Args)]
-#[command(after_help = EXAMPLES)]
-pub struct Secure {
-    /// Advertised host names or addresses of all members; the peer port is PORT plus 1
-    #[arg(long, value_name = "[NAME=]HOST[:PORT],...", value_delimiter = ',', value_parser = parse_host)]
-    hosts: Vec<Host>,
-    /// Additional names for every member's certificate, such as that of a load balancer
-    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
-    names: Vec<String>,
-    /// Users to create client certificates for, in addition to root
-    #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = parse_user_name)]
-    users: Vec<String>,
-    /// Output directory
-    #[arg(long, value_name = "DIR", default_value = "tenure-secure")]
-    out: PathBuf,
-    /// Directory in which a member's files will be installed on its host [default: /etc/tenure]
-    #[arg(long, value_name = "DIR")]
-    installed_in: Option<PathBuf>,
-    /// Data directory on each host [default: that of earlier runs in the output directory, or
-    /// /var/lib/tenure/data]
-    #[arg(long, value_name = "DIR")]
-    data_dir: Option<PathBuf>,
-    /// Lifetime of the certificates, in days; renewals and a bundle keep the earlier one [default: 1825]
-    #[arg(long, value_name = "DAYS", value_parser = clap::value_parser!(u32).range(1..=i64::from(ca::VALIDITY_DAYS)))]
-    days: Option<u32>,
-    /// The lifetime of a bundle's earlier certificates.
-    #[arg(skip)]
-    earlier_days: Option<u32>,
-    #[command(flatten)]
-    bundle: BundleArgs,
-}
-
-#[derive(Clone, Debug, PartialEq)]
-struct Host {
-    name: String,
-    address: String,
-    port: u16,
-}
-
-impl Host {
-    fn client_url(&self, address: &str) -> String {
-        format!("https://{}", with_port(address, self.port))
-    }
-
-    fn peer_url(&self, address: &str) -> String {
-        format!("https://{}", with_port(address, self.port + 1))
-    }
-
-    fn metrics_address(&self, address: &str) -> String {
-        with_port(address, self.port + 2)
-    }
-
-    /// Returns the address on which the member listens.
-    fn wildcard(&self) -> &'static str {
-        if self.address.contains(':') { "::" } else { "0.0.0.0" }
-    }
-}
-
-fn with_port(address: &str, port: u16) -> String {
-    let is_ipv6 = address.contains(':');
-    if is_ipv6 { format!("[{address}]:{port}") } else { format!("{address}:{port}") }
-}
-
-/// Returns a JSON string, which is also a valid YAML scalar.
-fn quote_yaml(text: &str) -> String {
-    serde_json::Value::from(text).to_string()
-}
 
 impl Secure {
     /// Generates the missing CA, certificates and configuration files, renews what is due, and prints
@@ -238,7 +145,7 @@ impl Secure {
 
     /// Takes the options that were not given from the files of a bundle.
     fn recall_options(&mut self) -> Result<(), Failure> {
-        if !bundle::is_bundle(&self.out) {
+        if !files::is_bundle(&self.out) {
             return Ok(());
         }
 
@@ -264,15 +171,6 @@ impl Secure {
             warn(&format!("--names replaces the earlier list, so new certificates will lack {names}"));
         }
         Ok(())
-    }
-
-    fn installed_in(&self) -> &Path {
-        self.installed_in.as_deref().unwrap_or(Path::new(INSTALLED_IN_DEFAULT))
-    }
-
-    /// Returns the lifetime of new certificates.
-    fn days(&self) -> u32 {
-        self.days.or(self.earlier_days).unwrap_or(DAYS_DEFAULT)
     }
 
     /// Rejects arguments from which no working cluster can result. Each member also uses the
@@ -383,12 +281,6 @@ impl Secure {
         Ok(())
     }
 
-    /// Returns the value of `initial-cluster` as a YAML scalar.
-    fn initial_cluster(&self) -> String {
-        let members = self.hosts.iter().map(|host| format!("{}={}", host.name, host.peer_url(&host.address)));
-        quote_yaml(&members.collect::<Vec<_>>().join(","))
-    }
-
     /// Returns the contents of a member's `tenured.yml`.
     fn render_config(&self, host: &Host, data_dir: &str, joins_existing: bool) -> String {
         let file = |name: &str| quote_yaml(&self.installed_in().join(name).to_string_lossy());
@@ -423,7 +315,7 @@ impl Secure {
 
     /// Says where each renewed certificate must go, and how to add the named users.
     fn print_users(&self, renewed: &[Renewed]) -> Result<(), Failure> {
-        let is_bundle = bundle::is_bundle(&self.out);
+        let is_bundle = files::is_bundle(&self.out);
         for Renewed { stem, user, former_end } in renewed {
             let place = match user.as_deref() {
                 None | Some(BACKUP_USER) if is_bundle => "`install` puts them in place".to_owned(),
@@ -476,22 +368,6 @@ impl Secure {
     }
 }
 
-/// Returns the parameters of a certificate for the subject's hosts and the `loopback` names. Every
-/// certificate can authenticate a client; that of a member, which has hosts, also a server.
-fn certificate_parameters(subject: &Subject, loopback: &[&str]) -> Result<CertificateParams, Failure> {
-    let mut names: BTreeSet<String> = subject.hosts.iter().cloned().collect();
-    names.extend(loopback.iter().map(|name| (*name).to_owned()));
-
-    let mut parameters = CertificateParams::new(Vec::from_iter(names)).map_err(ca::generation_failure)?;
-    parameters.distinguished_name.push(DnType::CommonName, &subject.common_name);
-    parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    if !subject.hosts.is_empty() {
-        parameters.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
-    }
-    parameters.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
-    Ok(parameters)
-}
-
 /// Makes a member's `ca.crt` trust the signing CA. A CA that the member trusts is never removed,
 /// because running members and clients may depend on it.
 fn prepare_trust_file(path: &Path, ca: &Ca, ca_pem: &str, pending: &mut PendingFiles) -> Result<(), Failure> {
@@ -522,78 +398,4 @@ fn prepare_trust_file(path: &Path, ca: &Ca, ca_pem: &str, pending: &mut PendingF
         return Err(unusable("it belongs to another CA"));
     }
     Ok(())
-}
-
-/// Splits `HOST[:PORT]` into the host, without brackets, and the port, by default [`CLIENT_PORT`].
-fn parse_address(text: &str) -> Result<(String, u16), String> {
-    // Try a bare IP address first, because the colons of IPv6 do not introduce a port.
-    if let Ok(ip) = text.parse::<IpAddr>() {
-        return Ok((ip.to_string(), CLIENT_PORT));
-    }
-    let Some((host, port)) = text.rsplit_once(':') else { return Ok((text.to_owned(), CLIENT_PORT)) };
-
-    match port.parse::<u16>() {
-        Ok(port) if (1..u16::MAX).contains(&port) => Ok((host.trim_matches(['[', ']']).to_owned(), port)),
-        _ => Err("the port must be between 1 and 65534; the next port is used for peers".to_owned()),
-    }
-}
-
-/// Parses `[NAME=]HOST[:PORT]`. The name defaults to the host.
-fn parse_host(text: &str) -> Result<Host, String> {
-    let (name, rest) = match text.split_once('=') {
-        Some((name, rest)) => (Some(name), rest),
-        None => (None, text),
-    };
-    let (address, port) = parse_address(rest)?;
-
-    let is_name = |text: &str| {
-        !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte))
-    };
-    if !is_name(&address) && address.parse::<IpAddr>().is_err() {
-        return Err("expected NAME, ADDRESS or NAME=HOST:PORT".to_owned());
-    }
-
-    let name = name.unwrap_or(&address).to_owned();
-    // The name is also used as a directory name.
-    if name.starts_with('.')
-        || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._:".contains(&byte))
-    {
-        return Err("a member's name may contain only letters, digits, `-`, `_` and `.`".to_owned());
-    }
-    Ok(Host { name, address, port })
-}
-
-/// Validates a user name, which also becomes the file name of the user's certificate.
-fn parse_user_name(name: &str) -> Result<String, String> {
-    match name {
-        "" => Err("the name is empty".to_owned()),
-        "ca" | MEMBER_COMMON_NAME => Err("this name is reserved for the cluster's certificates".to_owned()),
-        name if name.contains('/') || name.starts_with('.') => {
-            Err("the name must not contain / or start with a dot".to_owned())
-        }
-        name => Ok(name.to_owned()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn host_parser_accepts_all_forms() {
-        let new_host =
-            |name: &str, address: &str, port| Host { name: name.into(), address: address.into(), port };
-        for (text, expected) in [
-            ("10.0.0.1", new_host("10.0.0.1", "10.0.0.1", 2379)),
-            ("a=db1.example:4001", new_host("a", "db1.example", 4001)),
-            ("b=[::1]:4001", new_host("b", "::1", 4001)),
-            ("fd00::1", new_host("fd00::1", "fd00::1", 2379)),
-        ] {
-            assert_eq!(parse_host(text), Ok(expected));
-        }
-
-        for invalid in ["", "a=", "a b", "../x=h", "h:65535", "h:x", "https://h:1"] {
-            assert!(parse_host(invalid).is_err(), "{invalid}");
-        }
-    }
 }

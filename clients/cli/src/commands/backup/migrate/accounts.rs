@@ -1,6 +1,7 @@
 //! Users and roles as a set of entries, so that two clusters can be compared and changed entry by
 //! entry.
 
+use super::retry::with_retries;
 use std::collections::BTreeSet;
 use std::fmt;
 
@@ -10,8 +11,6 @@ use prost::bytes::Bytes;
 use tenure_client::proto::authpb::{Permission, Role, User, UserAddOptions};
 use tenure_client::proto::etcdserverpb::*;
 use tenure_client::{Error, Users};
-
-use super::source::with_retries;
 
 /// Name of the administrator and of its role.
 pub const ROOT: &str = "root";

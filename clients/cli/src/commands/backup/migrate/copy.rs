@@ -10,10 +10,13 @@ use tenure_client::proto::mvccpb::KeyValue;
 use tenure_recipes::patroni::needs_legacy_auth;
 
 use super::leases::Leases;
-use super::source::{KeyRange, MergedEntry, Scan, ScanError, Source, merge_next, with_retries};
+use super::retry::with_retries;
+use super::source::{KeyRange, MergedEntry, Scan, ScanError, Source, merge_next};
 use super::target::{WriteStats, Writer};
 use crate::output::progress::KeyProgress;
 
+/// Number of times that the cutover copies differences before it gives up.
+pub const REPAIRS_MAX: usize = 2;
 /// Both sides of a migration and its settings.
 pub struct Migration {
     pub source: Source,

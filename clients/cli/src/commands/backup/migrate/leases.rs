@@ -16,7 +16,8 @@ use tenure_client::{Client, Error, LeaseTtl};
 use tokio::sync::Notify;
 use tokio::task::{JoinHandle, JoinSet};
 
-use super::source::{KeyRange, Source, with_retries};
+use super::retry::with_retries;
+use super::source::{KeyRange, Source};
 use crate::failure::Failure;
 use crate::output::warn;
 

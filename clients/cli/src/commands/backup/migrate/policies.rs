@@ -8,8 +8,9 @@ use tenure_client::proto::tenure::v1::*;
 use tenure_client::{Client, Error};
 use tenure_recipes::Root;
 
+use super::retry::with_retries;
 use super::rules::{CopyError, Existing};
-use super::source::{Source, with_retries};
+use super::source::Source;
 use crate::failure::Failure;
 use crate::output::print_line;
 use crate::pages;

@@ -7,7 +7,7 @@ use tenure_client::Error;
 use tenure_client::proto::tenure::v1::RaiseRevisionRequest;
 
 use super::copy::Migration;
-use super::source::with_retries;
+use super::retry::with_retries;
 use super::v2::V2Keys;
 use crate::failure::Failure;
 use crate::output::warn;

@@ -5,20 +5,17 @@ use std::cmp::Ordering;
 use std::collections::VecDeque;
 use std::future::IntoFuture;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use tenure_client::proto::mvccpb::KeyValue;
 use tenure_client::{Client, Error, end_of_prefix};
 
 use super::etcd_file::EtcdFile;
+use super::retry::with_retries;
 use crate::failure::Failure;
-use crate::output::warn;
 use crate::pages::key_after;
 
 /// Prefix of the Tenure server's internal keys, which are never copied.
 pub const RESERVED: &[u8] = b"/_tenure/";
-/// Time limit for retries while members cannot be reached.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Target size of a page, and limits on its number of keys. The first page is small because the
 /// size of the values is unknown.
 const PAGE_BYTES: usize = 4 << 20;
@@ -262,26 +259,4 @@ pub fn merge_next(left: &mut Scan, right: &mut Scan) -> Option<MergedEntry> {
 /// Returns the newest revision of a running cluster.
 pub async fn latest_revision(client: &Client) -> Result<i64, Error> {
     Ok(with_retries(|| client.kv().get("\0").count_only().into_future()).await?.revision)
-}
-
-/// Retries a request while no member responds, for at most `RETRY_TIMEOUT`, so that operators can
-/// restart a member. The request must be idempotent.
-pub async fn with_retries<T, A: Future<Output = Result<T, Error>>>(
-    request: impl Fn() -> A,
-) -> Result<T, Error> {
-    let started = Instant::now();
-    let mut warned = false;
-
-    loop {
-        match request().await {
-            Err(Error::Unavailable(text) | Error::Unknown(text)) if started.elapsed() < RETRY_TIMEOUT => {
-                if !warned {
-                    warn(&format!("{text}; retrying for up to {} s", RETRY_TIMEOUT.as_secs()));
-                    warned = true;
-                }
-                tokio::time::sleep(Duration::from_secs(1)).await;
-            }
-            result => return result,
-        }
-    }
 }

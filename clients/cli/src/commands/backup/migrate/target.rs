@@ -9,7 +9,7 @@ use tenure_client::proto::etcdserverpb::RequestOp;
 use tenure_client::proto::mvccpb::KeyValue;
 use tenure_client::{Client, Error};
 
-use super::source::with_retries;
+use super::retry::with_retries;
 use crate::failure::Failure;
 
 /// Maximum size of a transaction in bytes. A server accepts 1.5 MiB by default; the rest is for the

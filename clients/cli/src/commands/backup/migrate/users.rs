@@ -8,8 +8,9 @@ use tenure_client::{Client, Error, Users};
 use tonic::Code;
 
 use super::accounts::{self, Accounts, Entry, ROOT, lossy_string};
+use super::retry::with_retries;
 use super::rules::{CopyError, Existing};
-use super::source::{Source, with_retries};
+use super::source::Source;
 use crate::failure::Failure;
 use crate::output::{print_line, warn};
 

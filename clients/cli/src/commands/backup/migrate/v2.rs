@@ -11,17 +11,16 @@ use futures::{StreamExt, TryStreamExt, stream};
 use tenure_client::Client;
 use tenure_data::recovery::HOLDER_TTL_MAX_S;
 
-use super::copy::Migration;
+use super::copy::{Migration, REPAIRS_MAX};
+use super::flags::Migrate;
 use super::source::Source;
 use super::verdict::Gap;
-use super::{Migrate, REPAIRS_MAX};
 use crate::connection::login::Login;
 use crate::failure::Failure;
 use crate::output::{self, warn};
 use http::{Member, Probe};
-use listing::{Listing, Node, stored_keys};
+use listing::{CONCURRENCY, Listing, Node, stored_keys};
 
-const CONCURRENCY: usize = 16;
 /// The hidden directories in which python-etcd and CTDB keep their locks.
 const WELL_KNOWN_HIDDEN: [&str; 2] = ["/_locks", "/_locks/_ctdb"];
 

@@ -12,7 +12,8 @@ use tenure_client::{Client, Error, LeaseTtl};
 use tenure_data::recovery::HOLDER_TTL_MAX_S;
 
 use super::copy::Migration;
-use super::source::{ScanError, Source, with_retries};
+use super::retry::with_retries;
+use super::source::{ScanError, Source};
 use super::v2::Transfer;
 use crate::failure::Failure;
 use crate::output::warn;

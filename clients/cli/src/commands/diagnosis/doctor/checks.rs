@@ -100,6 +100,10 @@ impl Finding {
     }
 }
 
+pub fn is_of_cluster(kind: &str) -> bool {
+    matches!(kind, "cluster" | "member")
+}
+
 /// Returns the findings about one cluster, with those that its members have `listed`.
 pub fn run(survey: &Survey, listed: Vec<Finding>) -> Vec<Finding> {
     // The members that a recovery has left behind lack the others by intention.

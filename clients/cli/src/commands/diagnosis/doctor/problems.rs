@@ -8,7 +8,7 @@ use tenure_proto::tenure::v1::{ListProblemsRequest, ListProblemsResponse, Proble
 use tenure_recipes::problems::members::{self, LIMITS};
 use tenure_recipes::problems::{self as rules, Code};
 
-use super::checks::{CHECK_LINKS, Finding, warning};
+use super::checks::{CHECK_LINKS, Finding, is_of_cluster, warning};
 use super::report::{CALL_TIMEOUT, Report};
 use super::survey::{Member, Survey};
 use super::text;
@@ -201,10 +201,6 @@ fn has_wider_limit(code: &str, limits: &ProblemLimits) -> bool {
 
 fn is_of_member_rules(problem: &Problem) -> bool {
     Code::parse(&problem.code).is_some_and(|code| members::CODES.contains(&code))
-}
-
-pub fn is_of_cluster(kind: &str) -> bool {
-    matches!(kind, "cluster" | "member")
 }
 
 fn unchecked(problem: String) -> Finding {

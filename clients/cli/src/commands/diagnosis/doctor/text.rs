@@ -2,8 +2,7 @@
 
 use tenure_recipes::problems::{Severity, shell_word};
 
-use super::checks::Finding;
-use super::problems::is_of_cluster;
+use super::checks::{Finding, is_of_cluster};
 use crate::duration::format_age;
 use crate::output::escape;
 

@@ -13,7 +13,7 @@ use rustix::termios::tcgetpgrp;
 use tenure_client::ReplaceableSession;
 use tenure_client::proto::tenure::v1::{InspectLockResponse, LockMode, LockWaiter};
 
-use crate::commands::inspection::show::inspect_lock;
+use crate::commands::inspection::queries::inspect_lock;
 use crate::commands::inspection::why;
 use crate::{duration, labels, output};
 

@@ -4,7 +4,8 @@
 use std::path::{Path, PathBuf};
 
 use super::files::{self, PendingFiles};
-use super::{Secure, bundle, lines};
+use super::flags::Secure;
+use super::lines;
 use crate::failure::Failure;
 use crate::output::warn;
 
@@ -27,7 +28,7 @@ fn prepare_environments(
     pending: &mut PendingFiles,
 ) -> Result<(), Failure> {
     let given = flags.bundle.backup_to.as_deref();
-    let marker = flags.out.join(bundle::MARKER_FILE);
+    let marker = flags.out.join(files::MARKER_FILE);
     let model = if let Some(text) = read_model(directories, ENVIRONMENT_FILE)? {
         text
     } else {
@@ -123,7 +124,7 @@ fn read_model(directories: &[PathBuf], name: &str) -> Result<Option<String>, Fai
 
 /// Warns if the files that were written cannot take any backup off the hosts.
 pub fn warn_if_incomplete(out: &Path, installed_in: &Path) -> Result<(), Failure> {
-    let destination = files::read(&out.join(bundle::MARKER_FILE))?.unwrap_or_default();
+    let destination = files::read(&out.join(files::MARKER_FILE))?.unwrap_or_default();
     if destination.is_empty() {
         warn("backups stay on the members' hosts, and are lost with them; --backup-to copies them elsewhere");
     } else if !out.join(RCLONE_RECORD_FILE).exists() && !destination.starts_with(['/', ':']) {

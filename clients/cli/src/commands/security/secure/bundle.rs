@@ -2,48 +2,18 @@
 //!
 //! Operators edit these files, so later runs replace only the lines that follow from the arguments.
 
-use std::path::{self, Path, PathBuf};
+use std::path::{self, Path};
 
-use clap::Args;
-
-use super::files::{self, KeyFiles, PendingFiles};
-use super::lines::{set_line, set_variable, variable};
-use super::rotation::Step;
-use super::{Host, ROOT, Secure, backups, earlier, prometheus, quote_yaml};
+use super::files::{self, KeyFiles, PendingFiles, ROOT, is_bundle};
+use super::flags::Secure;
+use super::host::Host;
+use super::lines::{quote_yaml, set_line, set_variable, variable};
+use super::{backups, earlier, prometheus};
 use crate::failure::Failure;
 use crate::output::{print_line, warn};
 
 /// The user that saves backups. `install --init` creates it.
 pub const BACKUP_USER: &str = "backup";
-/// Marks an output directory as a bundle. Keeps one host's destination of backups, for when all hosts
-/// are replaced at once.
-pub const MARKER_FILE: &str = ".bundle";
-
-#[derive(Args)]
-pub struct BundleArgs {
-    /// Also set up backups and metrics (on PORT plus 2), and write an install script for each host.
-    /// Later runs in the output directory keep the hosts and all options
-    #[arg(long, requires = "hosts")]
-    bundle: bool,
-    /// Destination to which each host copies its backups with rclone: REMOTE:PATH, or the absolute
-    /// path of a mounted volume
-    #[arg(long, value_name = "REMOTE", requires = "bundle", value_parser = parse_destination)]
-    pub backup_to: Option<String>,
-    /// Configuration file of rclone that defines the remote; each host gets a copy
-    #[arg(long, value_name = "FILE", requires = "bundle")]
-    pub rclone_config: Option<PathBuf>,
-    /// Let a bundle's alerts name their services, hosts, elections, locks and jobs. Anyone who reaches
-    /// the metrics port can then read those names
-    #[arg(long)]
-    metrics_protected_names: bool,
-    /// Take one step of replacing a bundle's CA; update all hosts and clients after each
-    #[arg(long, value_enum, value_name = "STEP")]
-    pub rotate_ca: Option<Step>,
-}
-
-pub fn is_bundle(out: &Path) -> bool {
-    out.join(MARKER_FILE).exists()
-}
 
 pub struct Bundle<'a> {
     flags: &'a Secure,
@@ -72,7 +42,7 @@ impl Bundle<'_> {
         }
 
         // A restore with an incomplete list would leave members out.
-        for directory in earlier::host_directories(&flags.out) {
+        for directory in files::host_directories(&flags.out) {
             if !flags.hosts.iter().any(|host| directory.ends_with(&host.name)) {
                 return Err(Failure::failed(format!(
                     "--hosts must list all members, but lacks {}; if it has left the cluster, remove {}",
@@ -208,12 +178,4 @@ impl Bundle<'_> {
         print_line(&format!("\nCheck the cluster with `tenure doctor`. {out}/prometheus.yml monitors it."))?;
         print_line(&format!("Keep {out} for later changes, and keep it secret: it gives full access."))
     }
-}
-
-fn parse_destination(text: &str) -> Result<String, String> {
-    let is_destination = text.starts_with('/') || (text.contains(':') && !text.starts_with('-'));
-    if !is_destination || text.contains(char::is_control) {
-        return Err("expected REMOTE:PATH or an absolute path".to_owned());
-    }
-    Ok(text.to_owned())
 }

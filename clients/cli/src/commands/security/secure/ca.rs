@@ -1,25 +1,26 @@
 //! The CA that signs for `tenure secure`: a generated one, or the operator's own.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rcgen::{
-    BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
-    PublicKeyData, SigningKey,
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair,
+    KeyUsagePurpose, PublicKeyData, SigningKey,
 };
 use rustls::pki_types::CertificateDer;
-use rustls::sign::Signer;
 use time::{Duration, OffsetDateTime};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::ParsedExtension;
 use x509_parser::x509::X509Version;
 
 use super::files::{self, KeyFiles};
-use super::{bundle, verify};
+use super::verify::{self, Subject};
 use crate::failure::Failure;
 use crate::output::warn;
 
+pub const DAYS_DEFAULT: u32 = 1825;
 /// Lifetime of a generated CA, in days.
 pub const VALIDITY_DAYS: u32 = 7300;
 /// Position of the issuer among the fields of a version 3 `TBSCertificate` (RFC 5280, 4.1).
@@ -114,7 +115,7 @@ impl Ca {
             return Ok(());
         }
 
-        let remedy = if bundle::is_bundle(directory) {
+        let remedy = if files::is_bundle(directory) {
             "replace it with `tenure secure --rotate-ca trust`"
         } else {
             "generate a new one and all certificates in another --out"
@@ -263,4 +264,20 @@ pub fn validity_period(days: u32) -> (OffsetDateTime, OffsetDateTime) {
 
 pub fn generation_failure(error: impl std::fmt::Display) -> Failure {
     Failure::failed(format!("cannot generate a certificate: {error}"))
+}
+
+/// Returns the parameters of a certificate for the subject's hosts and the `loopback` names. Every
+/// certificate can authenticate a client; that of a member, which has hosts, also a server.
+pub fn certificate_parameters(subject: &Subject, loopback: &[&str]) -> Result<CertificateParams, Failure> {
+    let mut names: BTreeSet<String> = subject.hosts.iter().cloned().collect();
+    names.extend(loopback.iter().map(|name| (*name).to_owned()));
+
+    let mut parameters = CertificateParams::new(Vec::from_iter(names)).map_err(generation_failure)?;
+    parameters.distinguished_name.push(DnType::CommonName, &subject.common_name);
+    parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    if !subject.hosts.is_empty() {
+        parameters.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+    }
+    parameters.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
+    Ok(parameters)
 }

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use super::files::{self, PendingFiles};
-use super::{ROOT, earlier};
+use super::earlier;
+use super::files::{self, PendingFiles, ROOT};
 use crate::failure::Failure;
 
 /// The data directory of the packages and the Helm chart.
@@ -36,7 +36,7 @@ pub fn choose(out: &Path, requested: Option<&Path>, pending: &mut PendingFiles) 
 
 /// Returns the data directory of the hosts' configuration files, if they name exactly one.
 fn configured(out: &Path) -> Option<String> {
-    let hosts = earlier::host_directories(out);
+    let hosts = files::host_directories(out);
     let mut dirs: BTreeSet<String> =
         hosts.iter().filter_map(|host| earlier::setting(host, &["data-dir"])).collect();
     if dirs.len() == 1 { dirs.pop_first() } else { None }

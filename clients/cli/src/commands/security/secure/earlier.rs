@@ -1,34 +1,26 @@
 //! Recalls the options of a bundle from the files that earlier runs have written. Bundles of
 //! every release have them, and a separate record could disagree with them.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use tenure_units::yaml::{self, Content, SyntaxError};
 
-use super::files::{self, KeyFiles, PendingFiles};
+use super::files::{self, CONFIG_FILE, KeyFiles, PendingFiles, host_directories};
+use super::host::{Host, parse_host};
 use super::renewal::Issued;
-use super::{CONFIG_FILE, Host, parse_host};
 use crate::failure::Failure;
 
 /// Keeps the members' additional names, one per line, for when all their certificates are removed.
 const NAMES_FILE: &str = ".names";
 
-/// Returns the hosts' directories in `out`, sorted by name.
-pub fn host_directories(out: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(out).into_iter().flatten().flatten();
-    let mut directories: Vec<PathBuf> =
-        entries.map(|entry| entry.path()).filter(|path| path.join(CONFIG_FILE).exists()).collect();
-    directories.sort();
-    directories
-}
-
 /// Fails if a host's configuration file cannot be read, because all its settings would seem absent.
 pub fn check_syntax(out: &Path) -> Result<(), Failure> {
     for path in host_directories(out).iter().map(|directory| directory.join(CONFIG_FILE)) {
-        yaml::parse_document(&files::read(&path)?.unwrap_or_default()).map_err(|SyntaxError { line, message }| {
-            Failure::failed(format!("{}:{line}: {message}; correct the file, or remove it", path.display()))
-        })?;
+        yaml::parse_document(&files::read(&path)?.unwrap_or_default()).map_err(
+            |SyntaxError { line, text }| {
+                Failure::failed(format!("{}:{line}: {text}; correct the file, or remove it", path.display()))
+            },
+        )?;
     }
     Ok(())
 }

@@ -11,6 +11,12 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::failure::Failure;
 
+pub const ROOT: &str = "root";
+pub const CONFIG_FILE: &str = "tenured.yml";
+/// Marks an output directory as a bundle. Keeps one host's destination of backups, for when all hosts
+/// are replaced at once.
+pub const MARKER_FILE: &str = ".bundle";
+
 /// The PEM contents of `STEM.crt` and `STEM.key`.
 pub struct KeyFiles {
     pub certificate: String,
@@ -172,4 +178,17 @@ fn write_atomically(path: &Path, text: &str, mode: u32) -> io::Result<()> {
     file.as_file().sync_all()?;
     file.persist(path)?;
     Ok(())
+}
+
+/// Returns the hosts' directories in `out`, sorted by name.
+pub fn host_directories(out: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(out).into_iter().flatten().flatten();
+    let mut directories: Vec<PathBuf> =
+        entries.map(|entry| entry.path()).filter(|path| path.join(CONFIG_FILE).exists()).collect();
+    directories.sort();
+    directories
+}
+
+pub fn is_bundle(out: &Path) -> bool {
+    out.join(MARKER_FILE).exists()
 }

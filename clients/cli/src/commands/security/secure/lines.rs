@@ -59,3 +59,8 @@ fn quote_variable(value: &str) -> String {
     let escape = |text: String, special| text.replace(special, &format!("\\{special}"));
     format!("\"{}\"", ['\\', '"', '$', '`'].into_iter().fold(value.to_owned(), escape))
 }
+
+/// Returns a JSON string, which is also a valid YAML scalar.
+pub fn quote_yaml(text: &str) -> String {
+    serde_json::Value::from(text).to_string()
+}

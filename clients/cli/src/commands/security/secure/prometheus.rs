@@ -4,7 +4,8 @@
 use std::path::Path;
 
 use super::files::{self, PendingFiles};
-use super::{Host, quote_yaml};
+use super::host::Host;
+use super::lines::quote_yaml;
 use crate::failure::Failure;
 use crate::output::warn;
 

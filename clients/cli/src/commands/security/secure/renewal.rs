@@ -9,10 +9,9 @@ use rustls::pki_types::UnixTime;
 use time::{Duration, OffsetDateTime};
 use x509_parser::extensions::GeneralName;
 
-use super::ca::{self, Ca};
+use super::ca::{self, Ca, DAYS_DEFAULT, certificate_parameters};
 use super::files::{self, KeyFiles, PendingFiles};
 use super::verify::{self, Subject};
-use super::{DAYS_DEFAULT, certificate_parameters, earlier};
 use crate::failure::Failure;
 
 /// A certificate is near its end when members report it, or in the last tenth of its lifetime.
@@ -130,7 +129,6 @@ pub fn stems(out: &Path) -> Vec<(PathBuf, Option<String>)> {
     let mut users: Vec<_> = names.map(|name| (out.join(&name), Some(name))).collect();
     users.sort();
 
-    let members =
-        earlier::host_directories(out).into_iter().map(|directory| (directory.join("server"), None));
+    let members = files::host_directories(out).into_iter().map(|directory| (directory.join("server"), None));
     members.chain(users).collect()
 }

@@ -8,8 +8,8 @@ use clap::ValueEnum;
 use tenure_client::Options;
 
 use super::ca::{self, Ca};
-use super::files::{self, KeyFiles, PendingFiles};
-use super::{Host, ROOT};
+use super::files::{self, KeyFiles, PendingFiles, ROOT};
+use super::host::Host;
 use crate::connection::certificates::Certificates;
 use crate::failure::Failure;
 use crate::output::warn;

@@ -11,10 +11,11 @@ use serde_json::Value;
 use tenure_client::Client;
 
 use super::super::source::{KeyRange, ScanError, Source};
-use super::CONCURRENCY;
 use super::http::Member;
 use crate::failure::Failure;
 
+/// Number of v2 requests in flight.
+pub const CONCURRENCY: usize = 16;
 /// Prefix of the v3 keys in which Tenure stores v2 nodes.
 const STORED: &str = "/_tenure/v2/keys";
 /// Remaining TTL up to which a node may have expired on one side only.
