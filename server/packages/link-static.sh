@@ -6,7 +6,7 @@
 #
 # Only the two binary crates get the flag, because RUSTFLAGS would compile all dependencies again.
 # For that, cargo calls this script as a wrapper of the compiler. The two crates are compiled, not
-# only linked, so their `main` sees the flag and calls server/shared/nss.
+# only linked, so their `main` sees the flag and calls proto/shared/nss.
 set -euo pipefail
 
 if [ -n "${TENURE_RUSTC_WRAPPER+set}" ]; then

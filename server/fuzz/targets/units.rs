@@ -12,7 +12,7 @@ use tenure_units::{encoding, yaml};
 
 libfuzzer_sys::fuzz_target!(
     init: {
-        let sources = [include_str!("../../shared/units/src/lib.rs"), include_str!("../../src/config/go_syntax.rs")];
+        let sources = [include_str!("../../../proto/shared/units/src/lib.rs"), include_str!("../../src/config/go_syntax.rs")];
         write_seeds(sources.into_iter().flat_map(test_literals).chain(["a: [1, {b: 'c'}]\nd:\n  - &e f\n"]));
     },
     |input: &[u8]| within_memory((64 << 10) + 1000 * input.len(), || check(input))

@@ -91,7 +91,7 @@ pub const RESTRICTED_CALLS: &[RestrictedCall] = &[
     },
     RestrictedCall {
         patterns: &["unsafe_code"],
-        allowed: &["server/sim/src/system.rs", "server/shared/nss/src/lib.rs"],
+        allowed: &["server/sim/src/system.rs", "proto/shared/nss/src/lib.rs"],
         advice: "use safe code",
     },
     RestrictedCall {

@@ -23,7 +23,7 @@ const CONFINED_LIBRARIES: &[(&str, &[&str])] = &[
     (
         "tonic",
         &[
-            "server/shared/health/",
+            "proto/shared/health/",
             "server/src/api/",
             "server/src/checks/",
             "server/src/gateway/",
