@@ -8,10 +8,12 @@
 pub mod background;
 pub mod backup;
 pub mod disk;
+#[cfg(feature = "fake")]
 pub mod fake;
 pub mod store;
 pub mod usage;
 pub mod wal;
 
 pub use disk::{DirLock, Disk, DiskFile, Files};
+#[cfg(feature = "fake")]
 pub use fake::{FakeDisk, Loss};

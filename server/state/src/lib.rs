@@ -35,6 +35,7 @@ mod revision;
 mod scan;
 mod skips;
 mod slab;
+#[cfg(feature = "solo")]
 pub mod solo;
 pub mod stored;
 pub mod txn;
