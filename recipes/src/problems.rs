@@ -144,7 +144,7 @@ pub fn within(hours: u64) -> String {
 }
 
 /// An examination in progress. It tolerates keys from different revisions.
-pub struct Survey {
+pub struct Examination {
     root: Root,
     now_unix_ms: i64,
     census: CensusBuilder,
@@ -155,9 +155,9 @@ pub struct Survey {
     jobs: Vec<Problem>,
 }
 
-impl Survey {
-    pub fn new(root: Root, now_unix_ms: i64) -> Survey {
-        Survey {
+impl Examination {
+    pub fn new(root: Root, now_unix_ms: i64) -> Examination {
+        Examination {
             census: CensusBuilder::new(root.clone()),
             departures: 0,
             root,
@@ -170,7 +170,7 @@ impl Survey {
     }
 
     /// Sets the [`cluster_id`](crate::Primitives::cluster_id) of the store.
-    pub fn in_cluster(mut self, cluster_id: u64) -> Survey {
+    pub fn in_cluster(mut self, cluster_id: u64) -> Examination {
         self.elections.cluster_id = cluster_id;
         self
     }
@@ -189,7 +189,7 @@ impl Survey {
         self.census.add(&key, value);
 
         let now = self.now_unix_ms;
-        let Survey { census, elections, locks, services, departures, .. } = self;
+        let Examination { census, elections, locks, services, departures, .. } = self;
         match &key {
             InternalKey::Election(name, ElectionKey::Candidate { .. }) => {
                 with(value(), |candidate| elections.add_candidate(name, candidate));
@@ -290,9 +290,9 @@ mod tests {
             let run = format!(
                 r#"{{"slot":1729897200,"period_s":86400,"state":"succeeded","trigger_unix_ms":{TRIGGER_MS}{settings}}}"#
             );
-            let mut survey = Survey::new(Root::server(), TRIGGER_MS + (1_440 + minutes) * 60_000);
-            survey.add_job("job", &Record::decode("job", run.as_bytes()).unwrap(), false);
-            survey.finish().iter().any(|problem| problem.code == Code::JobLate)
+            let mut examination = Examination::new(Root::server(), TRIGGER_MS + (1_440 + minutes) * 60_000);
+            examination.add_job("job", &Record::decode("job", run.as_bytes()).unwrap(), false);
+            examination.finish().iter().any(|problem| problem.code == Code::JobLate)
         };
 
         assert_eq!([29, 30].map(|minutes| is_late("", minutes)), [false, true]);
@@ -309,9 +309,9 @@ mod tests {
             let end = v1::election_term::End::Resigned.into();
             let note = "the command exited with code 1".to_owned();
             let term = v1::ElectionTerm { end, note, failed, ..Default::default() };
-            let mut survey = Survey::new(Root::server(), 0);
-            survey.add_key(b"/_tenure/election/db/term/now", || Some(term.encode_to_vec().into()));
-            survey.finish().len()
+            let mut examination = Examination::new(Root::server(), 0);
+            examination.add_key(b"/_tenure/election/db/term/now", || Some(term.encode_to_vec().into()));
+            examination.finish().len()
         };
         assert_eq!([false, true].map(count), [0, 1]);
     }
@@ -322,11 +322,11 @@ mod tests {
             let candidate = v1::Candidate { ineligible, ..Default::default() };
             let required_labels = required.iter().map(|name| ((*name).to_owned(), String::new())).collect();
             let policy = v1::ElectionPolicy { required_labels, ..Default::default() };
-            let mut survey = Survey::new(Root::server(), 0);
+            let mut examination = Examination::new(Root::server(), 0);
             let key = b"/_tenure/election/db/candidate/a/0000000000000001";
-            survey.add_key(key, || Some(candidate.encode_to_vec().into()));
-            survey.add_key(b"/_tenure/elections/db", || Some(policy.encode_to_vec().into()));
-            survey.finish().len()
+            examination.add_key(key, || Some(candidate.encode_to_vec().into()));
+            examination.add_key(b"/_tenure/elections/db", || Some(policy.encode_to_vec().into()));
+            examination.finish().len()
         };
         assert_eq!([count(false, &[]), count(true, &[]), count(false, &["zone"])], [0, 1, 1]);
     }

@@ -23,6 +23,7 @@ mod heartbeat;
 mod host_drains;
 mod hosts;
 mod instance;
+mod inventory;
 pub(crate) mod keys;
 mod lookup;
 mod loss;
@@ -37,7 +38,6 @@ mod remote;
 mod retire;
 mod selector;
 mod standby;
-mod survey;
 mod traffic;
 mod validate;
 

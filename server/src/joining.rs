@@ -1,5 +1,5 @@
 //! Determines the identity of a member without data. The member asks the addresses in
-//! `--initial-cluster` which cluster runs there ([`Survey`]). Then it joins that cluster, or fails
+//! `--initial-cluster` which cluster runs there ([`Inquiry`]). Then it joins that cluster, or fails
 //! with the reason. If all of them are empty, one draws a cluster id, which the others adopt. While
 //! one of them has recovered data, it waits for that member to found the cluster.
 //!
@@ -11,8 +11,8 @@
 //! is not enough to take part in Raft: see [`Admission`].
 
 mod admission;
+mod inquiry;
 mod storage;
-mod survey;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -30,8 +30,8 @@ use crate::config::ClusterState;
 use crate::peers;
 use crate::transport::net::Net;
 pub use admission::{Admission, registration_request};
+pub use inquiry::Inquiry;
 pub use storage::open_incarnations;
-pub use survey::Survey;
 
 /// Maximum number of attempts of a joining member. The member that acknowledged `member add`
 /// may have done so before all others knew of the addition.
@@ -153,7 +153,7 @@ pub async fn resolve_identity(
     bootstrap: &Bootstrap,
     state: ClusterState,
     founding: Founding,
-    survey: Survey<'_>,
+    inquiry: Inquiry<'_>,
 ) -> Result<(Identity, Option<Timeline>), Error> {
     let candidate = Candidate {
         address: bootstrap.address(),
@@ -164,13 +164,13 @@ pub async fn resolve_identity(
     };
 
     if state == ClusterState::New {
-        let (decision, responses) = survey.decide_without_data(&candidate, founding.sole_wait).await;
+        let (decision, responses) = inquiry.decide_without_data(&candidate, founding.sole_wait).await;
         let descriptions = relevant_descriptions(&decision, responses);
         let identity = match decision {
             Decision::Found => bootstrap.founder_identity(ClusterId(founding.random.max(1))),
             _ => assigned_identity(bootstrap, &descriptions)?,
         };
-        return Ok(adopt(identity, descriptions, &survey));
+        return Ok(adopt(identity, descriptions, &inquiry));
     }
 
     let is_patient = state == ClusterState::Wait;
@@ -178,16 +178,16 @@ pub async fn resolve_identity(
         return Err(Error::NoPeers);
     }
 
-    survey.offer(Vacancy::Joiner);
+    inquiry.offer(Vacancy::Joiner);
     let mut search = Search::new(candidate, false);
     let mut attempts = 0;
     let mut delay = Duration::ZERO;
     loop {
-        let (decision, responses) = survey.round(&mut search, delay).await;
+        let (decision, responses) = inquiry.round(&mut search, delay).await;
         let descriptions = relevant_descriptions(&decision, responses);
         match (&decision, assigned_identity(bootstrap, &descriptions)) {
             (Decision::Wait(wait), _) if is_patient || *wait != Wait::Cluster => {
-                survey.readiness.set_waiting(wait);
+                inquiry.readiness.set_waiting(wait);
                 attempts = 0;
             }
             // The peers may still be starting, or may not have applied this member's addition.
@@ -195,10 +195,10 @@ pub async fn resolve_identity(
                 _,
                 Err(error @ (Error::NoResponse { .. } | Error::CountUnequal { .. } | Error::NoMatch { .. })),
             ) if is_patient || attempts + 1 < ATTEMPTS_MAX => {
-                survey.readiness.set_waiting(error);
+                inquiry.readiness.set_waiting(error);
                 attempts += 1;
             }
-            (_, result) => return Ok(adopt(result?, descriptions, &survey)),
+            (_, result) => return Ok(adopt(result?, descriptions, &inquiry)),
         }
 
         delay = RETRY_DELAY;
@@ -210,10 +210,10 @@ pub async fn resolve_identity(
 fn adopt(
     identity: Identity,
     descriptions: Vec<ClusterDescription>,
-    survey: &Survey<'_>,
+    inquiry: &Inquiry<'_>,
 ) -> (Identity, Option<Timeline>) {
     // From here on, no other member may count this one as free. Only a founder's list cannot be outdated.
-    survey.port.announce(ClusterDescription {
+    inquiry.port.announce(ClusterDescription {
         cluster: identity.cluster.0,
         member: identity.member.0,
         token: identity.token.clone(),

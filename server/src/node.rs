@@ -27,7 +27,7 @@
 //! | `members`, removal check | | timer | notice of this member's removal | one call per member | |
 //! | `members/incarnations` | | new incarnations | calls to all members | one call per member | retries |
 //! | `members/priority` | voters' progress | leadership, timer | leadership transfers | one at a time | waits longer |
-//! | `peers/standby`, not in `node/` | | closed connections, new addresses | connections to all members | five per member | retries |
+//! | `peers/standing`, not in `node/` | | closed connections, new addresses | connections to all members | five per member | retries |
 //! | `publish` in this file | | leadership | this member's name and URLs | once | retries |
 
 mod authorizer;

@@ -9,7 +9,7 @@ pub mod incarnations;
 mod port;
 mod secret;
 mod silence;
-mod standby;
+mod standing;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -35,7 +35,7 @@ pub use port::Port;
 pub use secret::CANDIDATES_MAX as SECRETS_MAX;
 use secret::Secret;
 pub use silence::Accepted;
-use standby::LaneState;
+use standing::LaneState;
 
 /// The caller's election timeout in milliseconds.
 const TIMEOUT: &str = "tenure-timeout";
@@ -295,7 +295,7 @@ impl Peers {
         self.table.self_removed.subscribe()
     }
 
-    /// Returns the connection to a member, which a call opens unless `standby.rs` already has. Returns
+    /// Returns the connection to a member, which a call opens unless `standing.rs` already has. Returns
     /// `None` if the member's address is not known.
     pub fn channel(&self, member: u64, lane: Lane) -> Option<Channel> {
         self.lane(member, lane).map(|(channel, _)| channel)

@@ -8,12 +8,12 @@ use tenure_proto::tenure::v1::{InstanceRecord, Protection};
 
 use super::departures::last_heard_unix_ms;
 use super::instance::{StoredInstance, add_failures, is_routable};
+use super::inventory::Inventory;
 use super::keys::{InstanceKey, ParsedKey, ServiceKey};
 use super::lookup::{LATEST, Scan};
 use super::loss::{ServiceCounts, is_mass_loss};
 use super::policy::Policy;
 use super::projection::PROJECTIONS_MAX;
-use super::survey::Survey;
 use super::{ATTEMPTS_MAX, Registry, projection};
 use crate::planted::{self, Bug};
 use crate::primitives::{Failure, NO_LEASE, Primitives};
@@ -75,14 +75,14 @@ impl<P: Primitives> Registry<P> {
     /// Completes the transitions of the instances `ids`, or else of all, until none is due.
     async fn reconcile_instances(&self, service: &str, mut ids: Option<&[String]>) -> Result<(), Failure> {
         for _ in 0..ATTEMPTS_MAX {
-            let survey = match ids {
-                Some(ids) => self.survey_instances(service, ids).await?,
-                None => self.survey(service).await?,
+            let inventory = match ids {
+                Some(ids) => self.inventory_instances(service, ids).await?,
+                None => self.inventory(service).await?,
             };
-            // Transitions that follow from a full survey must be checked by another one.
-            ids = ids.filter(|_| survey.is_partial);
+            // Transitions that follow from a full inventory must be checked by another one.
+            ids = ids.filter(|_| inventory.is_partial);
 
-            match self.reconcile_once(service, &survey).await {
+            match self.reconcile_once(service, &inventory).await {
                 Ok(true) => {}
                 Ok(false) => return Ok(()),
                 // The response was lost or a lease has expired. The next attempt reads the state
@@ -109,9 +109,9 @@ impl<P: Primitives> Registry<P> {
     }
 
     /// Runs the service's next due transition. Returns whether more transitions may be due.
-    async fn reconcile_once(&self, service: &str, survey: &Survey) -> Result<bool, Failure> {
+    async fn reconcile_once(&self, service: &str, inventory: &Inventory) -> Result<bool, Failure> {
         // First end the drains whose deadline has passed.
-        let drained = survey.drained();
+        let drained = inventory.drained();
         for id in &drained {
             self.end_drain(service, id).await?;
         }
@@ -120,16 +120,16 @@ impl<P: Primitives> Registry<P> {
             return Ok(true);
         }
 
-        if let Some(marker) = &survey.projecting {
+        if let Some(marker) = &inventory.projecting {
             self.apply_projections(service, marker).await?;
             return Ok(true);
         }
 
-        let silent = survey.silent();
-        if let Some(protection) = &survey.protection {
-            return self.reconcile_protected(service, survey, protection, silent).await;
+        let silent = inventory.silent();
+        if let Some(protection) = &inventory.protection {
+            return self.reconcile_protected(service, inventory, protection, silent).await;
         }
-        if survey.is_empty() {
+        if inventory.is_empty() {
             self.remove_if_empty(service).await?;
         }
         if silent.is_empty() || planted::is(Bug::ForgottenInstance) {
@@ -140,13 +140,13 @@ impl<P: Primitives> Registry<P> {
         let mut policy = self.read_effective_policy(service).await?;
         // Instances that are cut off together expire as far apart as their heartbeats were.
         if policy.extends_window {
-            policy.window_s = policy.window_s.max(survey.ttl_s_max());
+            policy.window_s = policy.window_s.max(inventory.ttl_s_max());
         }
 
-        let counts = survey.counts();
-        let evidence = survey.evidence();
+        let counts = inventory.counts();
+        let evidence = inventory.evidence();
         let needed = evidence.needed(&policy);
-        if !survey.is_partial && is_mass_loss(&counts, &policy) && !evidence.suffices(needed, &policy) {
+        if !inventory.is_partial && is_mass_loss(&counts, &policy) && !evidence.suffices(needed, &policy) {
             self.start_protection(service, &counts, needed, &policy).await?;
         } else {
             self.rewrite(service, &silent, Rewrite::Lost, &policy).await?;
@@ -158,7 +158,7 @@ impl<P: Primitives> Registry<P> {
     async fn reconcile_protected(
         &self,
         service: &str,
-        survey: &Survey,
+        inventory: &Inventory,
         protection: &KeyValue,
         silent: Vec<String>,
     ) -> Result<bool, Failure> {
@@ -166,12 +166,12 @@ impl<P: Primitives> Registry<P> {
 
         // Version 0.2.0 does not store how many instances are needed.
         let stored = Protection::decode(protection.value.clone()).unwrap_or_default();
-        let evidence = survey.evidence();
+        let evidence = inventory.evidence();
         let needed = if stored.needed > 0 { stored.needed } else { evidence.needed(&policy) };
-        let applies = survey.protection_timer && !evidence.suffices(needed, &policy);
+        let applies = inventory.protection_timer && !evidence.suffices(needed, &policy);
 
         // While it applies, recent losses are undone and silent instances stay.
-        let unkept = survey.unkept();
+        let unkept = inventory.unkept();
         if applies && !unkept.is_empty() {
             self.rewrite(service, &unkept, Rewrite::Keep, &policy).await?;
             return Ok(true);

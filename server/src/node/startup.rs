@@ -9,7 +9,7 @@ use tenure_data::ids::MemberId;
 use tenure_state::level::OLDEST;
 
 use super::{Node, StartError};
-use crate::joining::{self, Admission, Survey};
+use crate::joining::{self, Admission, Inquiry};
 use crate::peers::incarnations::Stage;
 use crate::transport::net::Net;
 
@@ -104,7 +104,7 @@ impl Node {
     }
 
     /// Keeps the reason why this member does not serve up to date, until it is dropped.
-    pub async fn explain_wait(&self, identity: &Identity, survey: Survey<'_>) -> Infallible {
+    pub async fn explain_wait(&self, identity: &Identity, inquiry: Inquiry<'_>) -> Infallible {
         loop {
             let is_admitted = self.peers.incarnations().stage() == Stage::Admitted;
             let has_leader = self.consensus.leadership().borrow().leader.is_some();
@@ -120,7 +120,7 @@ impl Node {
                     Some(problem) => problem.to_string(),
                     None => "there is no leader, which needs a majority of the voters".to_owned(),
                 };
-                let mut causes = survey.absentees(identity.cluster, &self.other_voters(identity)).await;
+                let mut causes = inquiry.absentees(identity.cluster, &self.other_voters(identity)).await;
                 causes.insert(0, headline);
                 self.readiness.set_waiting(causes.join("; "));
             }

@@ -14,7 +14,7 @@ use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint};
 
-use super::standby::LaneState;
+use super::standing::LaneState;
 use super::{ENTRIES_WINDOW, Lane, WINDOW};
 use crate::transport::net::{Net, PeerStream};
 use crate::transport::traffic::{ConnectionTraffic, Counted, Traffic};

@@ -15,7 +15,7 @@ use tenure_proto::internal::RefusedCandidate;
 use tenure_proto::tenure::v1::ProblemLimits;
 use tenure_recipes::Root;
 use tenure_recipes::census::Census;
-use tenure_recipes::problems::{Code, Kind, Problem, Severity, Survey};
+use tenure_recipes::problems::{Code, Examination, Kind, Problem, Severity};
 use tenure_state::Interval;
 use tokio::sync::Mutex;
 
@@ -167,27 +167,27 @@ impl Problems {
         let corrected_unix_ms = unix_ms.cast_signed().saturating_add(clock_correction_ms);
 
         let (start, end) = Root::server().below(&[]);
-        let mut survey = Survey::new(Root::server(), corrected_unix_ms).in_cluster(self.cluster_id);
+        let mut examination = Examination::new(Root::server(), corrected_unix_ms).in_cluster(self.cluster_id);
         let mut has_all_values = true;
         for entry in scan::keys(view, Interval::new(&start, &end)) {
-            survey.add_key(&entry.key, || {
+            examination.add_key(&entry.key, || {
                 let kv = entry.load(view);
                 has_all_values &= kv.is_some();
                 Some(kv?.value)
             });
         }
 
-        refused_candidates.into_iter().for_each(|candidate| survey.add_refused_candidate(candidate));
+        refused_candidates.into_iter().for_each(|candidate| examination.add_refused_candidate(candidate));
 
         let mut jobs = Jobs::default();
         let has_all_jobs = jobs::visit(view, |name, run, is_interrupted| {
-            survey.add_job(name, run, is_interrupted);
+            examination.add_job(name, run, is_interrupted);
             jobs.add(name, run, is_interrupted, corrected_unix_ms, self.job_names_max);
         });
 
-        let census = survey.census();
-        let has_room = survey.has_room_for_failures();
-        let mut problems = survey.finish();
+        let census = examination.census();
+        let has_room = examination.has_room_for_failures();
+        let mut problems = examination.finish();
         let incomplete = unmet(&[
             (has_all_values, "some keys could not be read"),
             (has_all_jobs, "there is too much data below once/ to examine all jobs"),

@@ -70,7 +70,7 @@ impl Startup<'_> {
         if let Some(warning) = &seed.holders.warning {
             tracing::warn!("{warning}");
         }
-        let (decision, responses) = self.survey().decide(&seed.candidate, seed.holders.wait).await;
+        let (decision, responses) = self.inquiry().decide(&seed.candidate, seed.holders.wait).await;
 
         match decision {
             Decision::Found => Ok(Some(self.found(seed, &responses))),
@@ -88,7 +88,7 @@ impl Startup<'_> {
             Decision::Refuse(cluster, addresses) => {
                 Err(joining::Error::cluster_running(&seed.candidate, cluster, &addresses).into())
             }
-            Decision::Wait(_) => unreachable!("the survey repeats until the decision is not to wait"),
+            Decision::Wait(_) => unreachable!("the inquiry repeats until the decision is not to wait"),
         }
     }
 

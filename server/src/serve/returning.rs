@@ -44,7 +44,7 @@ impl Startup<'_> {
             .map_err(recovery::Error::from)?;
 
         let addresses = |responses: &[_]| returning.addresses(responses);
-        let responses = self.survey().query(addresses, |_| DescribeRequest::default()).await;
+        let responses = self.inquiry().query(addresses, |_| DescribeRequest::default()).await;
         match returning.obstacle(&responses) {
             None => Ok(()),
             Some(Obstacle::Original(address)) => {
@@ -87,7 +87,7 @@ impl Startup<'_> {
     async fn find_twin(&self, node: &Node) -> Option<Response> {
         let home = node.members.local_address()?;
         let response =
-            self.survey().query(|_| vec![home.clone()], |_| DescribeRequest::default()).await.pop()?;
+            self.inquiry().query(|_| vec![home.clone()], |_| DescribeRequest::default()).await.pop()?;
 
         let member = node.peers.local_id();
         let incarnation = node.peers.incarnations().table_for_peers().get(&member.0).copied();

@@ -20,7 +20,7 @@ use super::memory::CacheSizes;
 use super::security::Security;
 use super::{Error, administrator, recovery};
 use crate::config::{AutoCompaction, Config, ListenAddress};
-use crate::joining::{self, Founding, Survey};
+use crate::joining::{self, Founding, Inquiry};
 use crate::metrics::{Disk, Meters};
 use crate::node::{Node, Pace, Retention, Rules, Settings, warn_of_small_disk};
 use crate::peers::incarnations::Stage;
@@ -106,7 +106,7 @@ impl Startup<'_> {
         let founding =
             Founding { random: Rng::from_system().next_u64(), sole_wait: self.config.initial_peer_wait() };
         let (identity, timeline) =
-            joining::resolve_identity(&bootstrap, state, founding, self.survey()).await?;
+            joining::resolve_identity(&bootstrap, state, founding, self.inquiry()).await?;
 
         // A separate --wal-dir can outlive the data directory.
         let storage = self.open_storage(caches, meters).await?;
@@ -116,9 +116,9 @@ impl Startup<'_> {
         Ok((identity, timeline, storage))
     }
 
-    pub(super) fn survey(&self) -> Survey<'_> {
+    pub(super) fn inquiry(&self) -> Inquiry<'_> {
         let timeout = self.config.raft.election_timeout;
-        Survey { net: &self.net, clock: &*self.clock, readiness: &self.readiness, port: &self.port, timeout }
+        Inquiry { net: &self.net, clock: &*self.clock, readiness: &self.readiness, port: &self.port, timeout }
     }
 
     /// Opens the listeners for the other members, unless they are open.
@@ -266,7 +266,7 @@ impl Startup<'_> {
         self.warn_of_stale_address(node);
 
         let catch_up = async {
-            // An empty member has already waited for slow members, in its survey.
+            // An empty member has already waited for slow members, in its inquiry.
             let grace =
                 if self.data_dir.was_claimed() { self.config.raft.election_timeout } else { Duration::ZERO };
             node.join_cluster(identity, &self.net, grace, || self.claim(identity, &node.peers)).await?;
@@ -275,7 +275,7 @@ impl Startup<'_> {
         tokio::select! {
             biased;
             result = catch_up => result?,
-            never = node.explain_wait(identity, self.survey()) => match never {},
+            never = node.explain_wait(identity, self.inquiry()) => match never {},
         }
 
         self.readiness.set_waiting("completing the setup of the cluster");

@@ -3,7 +3,7 @@
 use tenure_proto::internal::RefusedCandidate;
 use tenure_proto::tenure::v1::*;
 use tenure_recipes::problems::Code::{self, ElectionDegraded, ElectionUnstable, ElectionVacant};
-use tenure_recipes::problems::{Problem, Refusals, Survey};
+use tenure_recipes::problems::{Examination, Problem, Refusals};
 use tenure_recipes::{Primitives, Root};
 
 use super::fixture::{Fixture, NAME, campaign};
@@ -21,13 +21,13 @@ fn problems(fixture: &Fixture) -> Vec<Problem> {
 }
 
 fn problems_with(fixture: &Fixture, refused: Vec<RefusedCandidate>) -> Vec<Problem> {
-    let mut survey =
-        Survey::new(Root::server(), fixture.store.term_unix_ms()).in_cluster(fixture.store.cluster_id());
+    let mut examination =
+        Examination::new(Root::server(), fixture.store.term_unix_ms()).in_cluster(fixture.store.cluster_id());
     for kv in fixture.store.keys(b"") {
-        survey.add_key(&kv.key, || Some(kv.value));
+        examination.add_key(&kv.key, || Some(kv.value));
     }
-    refused.into_iter().for_each(|candidate| survey.add_refused_candidate(candidate));
-    survey.finish()
+    refused.into_iter().for_each(|candidate| examination.add_refused_candidate(candidate));
+    examination.finish()
 }
 
 fn codes_after(fixture: &Fixture, seconds: u64) -> Vec<Code> {

@@ -7,7 +7,7 @@ use tenure_proto::tenure::v1::set_instance_request::Change;
 use tenure_proto::tenure::v1::{
     DeregisterRequest, Drain, Health, RegisterRequest, Registration, ServicePolicy,
 };
-use tenure_recipes::problems::{Code, Survey};
+use tenure_recipes::problems::{Code, Examination};
 use tenure_recipes::{EXPIRY_GRACE_MS, Primitives, Root};
 
 use super::fixture::{Fixture, SERVICE, instance};
@@ -25,11 +25,11 @@ fn all_keys(fixture: &Fixture) -> Vec<KeyValue> {
 }
 
 fn codes(fixture: &Fixture) -> Vec<Code> {
-    let mut survey = Survey::new(Root::server(), 0);
+    let mut examination = Examination::new(Root::server(), 0);
     for kv in all_keys(fixture) {
-        survey.add_key(&kv.key, || Some(kv.value));
+        examination.add_key(&kv.key, || Some(kv.value));
     }
-    survey.finish().iter().filter(|problem| !problem.is_explained).map(|problem| problem.code).collect()
+    examination.finish().iter().filter(|problem| !problem.is_explained).map(|problem| problem.code).collect()
 }
 
 fn start(fixture: &mut Fixture, id: &str, host: &str) {

@@ -15,7 +15,7 @@ use tenure_disk::wal::{Wal, WalOptions, Workers};
 use tenure_disk::{Disk, FakeDisk};
 use tenure_state::LessorLimits;
 use tenure_state::raise::Skip;
-use tenured::joining::{self, Founding, Survey};
+use tenured::joining::{self, Founding, Inquiry};
 use tenured::metrics::{Meters, Registry};
 use tenured::node::{Node, Pace, Retention, Rules, Settings};
 use tenured::peers::incarnations::Stage;
@@ -135,10 +135,10 @@ impl MemberTask {
         let founding = Founding { random, sole_wait: flags.initial_peer_wait() };
         let readiness = Readiness::default();
         let timeout = self.config.election;
-        let survey = Survey { net: &self.net, clock: &*self.clock, readiness: &readiness, port, timeout };
+        let inquiry = Inquiry { net: &self.net, clock: &*self.clock, readiness: &readiness, port, timeout };
 
         let state = flags.initial_cluster_state();
-        let (identity, _) = joining::resolve_identity(&flags.bootstrap()?, state, founding, survey).await?;
+        let (identity, _) = joining::resolve_identity(&flags.bootstrap()?, state, founding, inquiry).await?;
         Ok(identity)
     }
 

@@ -3,11 +3,11 @@
 mod checks;
 mod endpoints;
 mod metrics;
+mod overview;
 mod problems;
 mod report;
 mod splits;
 mod summary;
-mod survey;
 mod text;
 mod verdict;
 
@@ -20,10 +20,10 @@ use tenure_recipes::problems::{Code, members};
 
 use self::checks::{Finding, Thresholds};
 use self::metrics::Metrics;
+use self::overview::{Member, Overview};
 use self::problems::Listed;
 use self::report::Report;
 use self::summary::Summary;
-use self::survey::{Member, Overview};
 use crate::connection::Endpoints;
 use crate::failure::Failure;
 use crate::output::{self, Format, Output, escape};
@@ -79,18 +79,18 @@ impl Doctor {
     pub async fn run(self) -> Result<(), Failure> {
         let overview = Overview::collect_confirmed(&self.endpoints).await?;
         let limits = self.thresholds.limits();
-        let lists = overview.clusters.iter().map(|survey| Listed::collect(&self.endpoints, survey, limits));
+        let lists = overview.clusters.iter().map(|cluster| Listed::collect(&self.endpoints, cluster, limits));
         let mut lists = join_all(lists).await;
         let of_members = lists.iter().map(Listed::of_members).collect();
 
         // Which cluster's applications count is unknown.
         let mut listed = match (lists.pop(), &overview.clusters[..]) {
-            (Some(listed), [survey]) if survey.reports().next().is_some() => listed,
+            (Some(listed), [cluster]) if cluster.reports().next().is_some() => listed,
             _ => Listed::lacking("the endpoints do not lead to one serving cluster"),
         };
         listed.problems.retain(|problem| !(self.ignore_jobs && problem.kind == "job"));
         let (findings, others) = self.examine(&overview, of_members, &listed);
-        let clusters = overview.clusters.iter().filter(|survey| !survey.members.is_empty());
+        let clusters = overview.clusters.iter().filter(|cluster| !cluster.members.is_empty());
 
         match self.output.format {
             Format::Table => {
@@ -98,17 +98,17 @@ impl Doctor {
                 if listed.is_restricted {
                     output::print_line("only what this user may read was examined")?;
                 }
-                for survey in clusters {
-                    output::print_line(&escape(&Summary::new(survey).to_string()))?;
+                for cluster in clusters {
+                    output::print_line(&escape(&Summary::new(cluster).to_string()))?;
                 }
             }
             Format::Json => {
-                let members = clusters.clone().flat_map(|survey| {
-                    survey.members.iter().map(|member| member_json(member, survey.cluster_id))
+                let members = clusters.clone().flat_map(|cluster| {
+                    cluster.members.iter().map(|member| member_json(member, cluster.cluster_id))
                 });
                 output::print_json(&json!({
                     "serves": verdict::serves(&overview),
-                    "clusters": clusters.map(|survey| Summary::new(survey).to_json()).collect::<Value>(),
+                    "clusters": clusters.map(|cluster| Summary::new(cluster).to_json()).collect::<Value>(),
                     "members": members.collect::<Value>(),
                     "findings": findings.iter().map(finding_json).collect::<Value>(),
                     "problems": listed.problems.iter().map(output::problems::to_json).collect::<Value>(),
@@ -141,15 +141,15 @@ impl Doctor {
         let mut all = endpoints::examine(overview);
         let mut others = Vec::new();
 
-        for (survey, of_members) in overview.clusters.iter().zip(of_members) {
-            let mut findings = checks::run(survey, of_members);
-            let (derived, remaining) = listed.split(survey, self.ignore_jobs);
+        for (cluster, of_members) in overview.clusters.iter().zip(of_members) {
+            let mut findings = checks::run(cluster, of_members);
+            let (derived, remaining) = listed.split(cluster, self.ignore_jobs);
             findings.extend(derived);
             others.extend(remaining);
 
             for mut finding in findings {
                 if !is_one_cluster {
-                    finding.problem = format!("in cluster {:x}, {}", survey.cluster_id, finding.problem);
+                    finding.problem = format!("in cluster {:x}, {}", cluster.cluster_id, finding.problem);
                 }
                 if !overview.splits.is_empty() && MEMBERSHIP_FINDINGS.contains(&&*finding.code) {
                     finding.remedy =
@@ -200,12 +200,13 @@ fn format_report(
         paragraphs.push("these problems change the exit code only with --strict".to_owned());
     }
 
-    if let ([survey], []) = (&overview.clusters[..], &paragraphs[..]) {
-        let tolerated = survey.tolerated_failures();
-        let disk_use = summary::describe_disk_use(survey).map(|line| format!("\n{line}")).unwrap_or_default();
+    if let ([cluster], []) = (&overview.clusters[..], &paragraphs[..]) {
+        let tolerated = cluster.tolerated_failures();
+        let disk_use =
+            summary::describe_disk_use(cluster).map(|line| format!("\n{line}")).unwrap_or_default();
         return format!(
             "{verdict}\nno problems found (members: {}, failures tolerated: {tolerated}){disk_use}",
-            survey.members.len()
+            cluster.members.len()
         );
     }
 

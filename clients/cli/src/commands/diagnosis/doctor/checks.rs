@@ -1,4 +1,4 @@
-//! Turns a survey of the cluster into the findings that no member can make.
+//! Turns the state of a cluster into the findings that no member can make.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use tenure_recipes::problems::{Kind, Severity};
 use tenure_state::Revision;
 use tenure_state::raise::{self, Skip};
 
-use super::survey::{Member, Survey};
+use super::overview::{Cluster, Member};
 use super::verdict;
 use crate::duration::{self, now_unix_ms};
 
@@ -105,24 +105,24 @@ pub fn is_of_cluster(kind: &str) -> bool {
 }
 
 /// Returns the findings about one cluster, with those that its members have `listed`.
-pub fn run(survey: &Survey, listed: Vec<Finding>) -> Vec<Finding> {
+pub fn run(cluster: &Cluster, listed: Vec<Finding>) -> Vec<Finding> {
     // The members that a recovery has left behind lack the others by intention.
-    let mut findings = missing_leader(survey);
-    findings.extend(missing_members(survey).filter(|_| !survey.is_replaced));
+    let mut findings = missing_leader(cluster);
+    findings.extend(missing_members(cluster).filter(|_| !cluster.is_replaced));
     findings.extend(listed);
-    findings.extend(held_level(survey));
-    findings.extend(revision_ahead(survey, now_unix_ms().unsigned_abs()));
-    findings.extend(missing_metrics(survey));
+    findings.extend(held_level(cluster));
+    findings.extend(revision_ahead(cluster, now_unix_ms().unsigned_abs()));
+    findings.extend(missing_metrics(cluster));
     findings
 }
 
 /// Reports the loss of the quorum, or else each running member that cannot reach a leader.
-fn missing_leader(survey: &Survey) -> Vec<Finding> {
-    if !survey.has_leader && !survey.is_replaced && survey.responding_voters() < survey.quorum() {
-        return vec![missing_quorum(survey)];
+fn missing_leader(cluster: &Cluster) -> Vec<Finding> {
+    if !cluster.has_leader && !cluster.is_replaced && cluster.responding_voters() < cluster.quorum() {
+        return vec![missing_quorum(cluster)];
     }
 
-    let cut_off = survey.members.iter().filter(|member| match &member.report {
+    let cut_off = cluster.members.iter().filter(|member| match &member.report {
         Ok(report) => !member.is_waiting && report.is_cut_off(),
         Err(_) => member.lacks_leader,
     });
@@ -130,7 +130,7 @@ fn missing_leader(survey: &Survey) -> Vec<Finding> {
     let mut findings: Vec<_> =
         cut_off.map(|member| member_error("no-leader", member, predicate, CHECK_LINKS)).collect();
 
-    if !survey.is_confirmed && survey.working_voters().next().is_some() {
+    if !cluster.is_confirmed && cluster.working_voters().next().is_some() {
         findings.push(error(
             "no-quorum",
             "the cluster has a leader, but no quorum has confirmed a read".to_owned(),
@@ -141,12 +141,12 @@ fn missing_leader(survey: &Survey) -> Vec<Finding> {
     findings
 }
 
-fn missing_quorum(survey: &Survey) -> Finding {
+fn missing_quorum(cluster: &Cluster) -> Finding {
     const START: &str = "start the other members, unless a recovery has replaced this cluster; if their data \
         is permanently lost, follow docs/recovery.md";
-    let remedy = match survey.headcount {
+    let remedy = match cluster.headcount {
         // Members without a cluster are being founded or recovered, and must not be forced.
-        _ if survey.is_starting => {
+        _ if cluster.is_starting => {
             "see what the members wait for, in the findings `member-waiting`".to_owned()
         }
         Some(count) if count.responding == count.known => CHECK_LINKS.to_owned(),
@@ -154,18 +154,18 @@ fn missing_quorum(survey: &Survey) -> Finding {
         None => START.to_owned(),
     };
 
-    let cause = if survey.headcount.is_some() && !survey.is_starting {
+    let cause = if cluster.headcount.is_some() && !cluster.is_starting {
         "the members cannot be listed, because a login needs a leader or only learners respond".to_owned()
     } else {
-        verdict::outage(survey).unwrap_or_default()
+        verdict::outage(cluster).unwrap_or_default()
     };
-    let scope = if survey.is_inconclusive() { " at these endpoints" } else { "" };
+    let scope = if cluster.is_inconclusive() { " at these endpoints" } else { "" };
     error("no-quorum", format!("the cluster has no leader{scope}: {cause}"), remedy)
 }
 
 /// Reports each member that has started once, but gives no status.
-fn missing_members(survey: &Survey) -> impl Iterator<Item = Finding> {
-    let started = survey.members.iter().filter(|member| !member.is_waiting && !member.name.is_empty());
+fn missing_members(cluster: &Cluster) -> impl Iterator<Item = Finding> {
+    let started = cluster.members.iter().filter(|member| !member.is_waiting && !member.name.is_empty());
     started.filter_map(|member| {
         let reason = member.report.as_ref().err().filter(|_| !member.lacks_leader)?;
         if member.refuses {
@@ -174,14 +174,14 @@ fn missing_members(survey: &Survey) -> impl Iterator<Item = Finding> {
             return Some(member_error("member-unreachable", member, &predicate, remedy));
         }
 
-        if survey.has_hidden_voters() {
+        if cluster.has_hidden_voters() {
             let remedy = "it may be running, since the cluster has a quorum; run this command where its client \
                 URL is reachable, or check its --advertise-client-urls, or add its address to --endpoints";
             return Some(member_error("member-unreachable", member, &format!("is unreachable: {reason}"), remedy));
         }
 
         // A replacement needs a quorum, and emptying a directory without one can destroy the last copy.
-        let if_lost = if survey.is_confirmed && survey.responding_voters() >= survey.quorum() {
+        let if_lost = if cluster.is_confirmed && cluster.responding_voters() >= cluster.quorum() {
             format!("run `tenure member replace {}` first", member.label())
         } else {
             "see docs/recovery.md".to_owned()
@@ -191,15 +191,15 @@ fn missing_members(survey: &Survey) -> impl Iterator<Item = Finding> {
              --advertise-client-urls or add its address to --endpoints"
         );
 
-        let tolerated = survey.tolerated_failures();
+        let tolerated = cluster.tolerated_failures();
         let predicate = format!("is unreachable: {reason}; further failures tolerated: {tolerated}");
         Some(member_error("member-unreachable", member, &predicate, remedy))
     })
 }
 
 /// Reports a revision that the next recovery could not exceed with the help of the clock.
-fn revision_ahead(survey: &Survey, now_ms: u64) -> Option<Finding> {
-    let revisions = survey.reports().filter_map(|(_, report)| Some(report.status.header.as_ref()?.revision));
+fn revision_ahead(cluster: &Cluster, now_ms: u64) -> Option<Finding> {
+    let revisions = cluster.reports().filter_map(|(_, report)| Some(report.status.header.as_ref()?.revision));
     let revision = revisions.max().filter(|revision| *revision >= raise::TICKS.start)?;
     let target = raise::target(Revision(revision), now_ms + CLOCK_SKEW_MS, Skip::Clock);
 
@@ -218,8 +218,8 @@ fn revision_ahead(survey: &Survey, now_ms: u64) -> Option<Finding> {
 
 /// Reports the members whose `--max-feature-level` keeps the cluster below the level they support.
 /// That is intended, so it is only a reminder for the end of an upgrade, and not a problem.
-fn held_level(survey: &Survey) -> Option<Finding> {
-    let limited = survey.reports().filter(|(_, report)| {
+fn held_level(cluster: &Cluster) -> Option<Finding> {
+    let limited = cluster.reports().filter(|(_, report)| {
         let [level, level_limit, level_supported] = ["", "_limit", "_supported"]
             .map(|suffix| report.metric(&format!("tenure_feature_level{suffix}")));
         level.zip(level_limit).is_some_and(|(level, limit)| Some(level.max(limit)) < level_supported)
@@ -236,8 +236,8 @@ fn held_level(survey: &Survey) -> Option<Finding> {
 }
 
 /// Reports each responding member whose metrics could not be read, so that some checks skip it.
-fn missing_metrics(survey: &Survey) -> impl Iterator<Item = Finding> {
-    survey.reports().filter_map(|(member, report)| {
+fn missing_metrics(cluster: &Cluster) -> impl Iterator<Item = Finding> {
+    cluster.reports().filter_map(|(member, report)| {
         let reason = report.metrics.as_ref().err()?;
         Some(warning(
             "no-metrics",
@@ -259,7 +259,7 @@ mod tests {
     use super::*;
     use crate::commands::diagnosis::doctor::report::Report;
 
-    fn survey_of(report: Report) -> Survey {
+    fn cluster_of(report: Report) -> Cluster {
         let member = Member {
             id: 1,
             name: "m1".to_owned(),
@@ -270,7 +270,7 @@ mod tests {
             lacks_leader: false,
             report: Ok(report),
         };
-        Survey { members: vec![member], ..Survey::default() }
+        Cluster { members: vec![member], ..Cluster::default() }
     }
 
     #[test]
@@ -290,7 +290,7 @@ mod tests {
         let is_ahead = |revision: i64, now_ms: u64| {
             let mut report = Report::example(1, 1, &[1]);
             report.status.header.as_mut().unwrap().revision = revision;
-            revision_ahead(&survey_of(report), now_ms).is_some()
+            revision_ahead(&cluster_of(report), now_ms).is_some()
         };
 
         let microsecond = NOW_MS as i64 * 1_000;

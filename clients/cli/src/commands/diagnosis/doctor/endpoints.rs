@@ -1,8 +1,8 @@
 //! The findings that belong to no single cluster: splits, and endpoints that do not serve.
 
 use super::checks::{Finding, error, warning};
+use super::overview::Overview;
 use super::splits::DIFFERENT_CLUSTERS;
-use super::survey::Overview;
 
 pub fn examine(overview: &Overview) -> Vec<Finding> {
     let splits = overview.splits.iter().map(|split| {

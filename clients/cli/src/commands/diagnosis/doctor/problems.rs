@@ -9,8 +9,8 @@ use tenure_recipes::problems::members::{self, LIMITS};
 use tenure_recipes::problems::{self as rules, Code};
 
 use super::checks::{CHECK_LINKS, Finding, is_of_cluster, warning};
+use super::overview::{Cluster, Member};
 use super::report::{CALL_TIMEOUT, Report};
-use super::survey::{Member, Survey};
 use super::text;
 use crate::connection::Endpoints;
 
@@ -38,16 +38,16 @@ impl Listed {
     }
 
     /// Collects the problems of one cluster.
-    pub async fn collect(endpoints: &Endpoints, survey: &Survey, limits: ProblemLimits) -> Listed {
+    pub async fn collect(endpoints: &Endpoints, cluster: &Cluster, limits: ProblemLimits) -> Listed {
         let mut listed = Listed::default();
-        listed.add_members(endpoints, survey, limits).await;
+        listed.add_members(endpoints, cluster, limits).await;
         listed.problems.sort_by_key(|problem| problem.severity != "error");
         listed
     }
 
     /// Takes the whole list from the most current member, and from the others what only they can see.
-    async fn add_members(&mut self, endpoints: &Endpoints, survey: &Survey, limits: ProblemLimits) {
-        let mut members: Vec<_> = survey.members.iter().collect();
+    async fn add_members(&mut self, endpoints: &Endpoints, cluster: &Cluster, limits: ProblemLimits) {
+        let mut members: Vec<_> = cluster.members.iter().collect();
         members.sort_by_key(|member| {
             let status = member.report.as_ref().ok().map(|report| &report.status);
             std::cmp::Reverse(status.map(|status| (status.leader == member.id, status.raft_applied_index)))
@@ -88,14 +88,14 @@ impl Listed {
             }
 
             // To a member that is cut off, all others look unreachable, and its member list may be outdated.
-            if survey.is_confirmed && member.report.as_ref().is_ok_and(Report::is_cut_off) {
+            if cluster.is_confirmed && member.report.as_ref().is_ok_and(Report::is_cut_off) {
                 let is_of_others = |problem: &Problem| is_of_member_rules(problem) && problem.name != label;
                 list.problems
                     .retain(|one| one.code != Code::MemberUnreachable.as_str() && !is_of_others(one));
             }
 
             let problems = list.problems.into_iter().filter(|one| is_first || is_of_cluster(&one.kind));
-            self.add_new(problems.map(|problem| refine_broken_link(problem, survey)).collect());
+            self.add_new(problems.map(|problem| refine_broken_link(problem, cluster)).collect());
             self.incomplete.extend(list.incomplete.iter().map(|reason| format!("member {label}: {reason}")));
             self.is_restricted |= list.restricted;
             is_first = false;
@@ -117,23 +117,23 @@ impl Listed {
 
     /// Returns the further findings that follow from the lists, and the remaining problems that no
     /// finding covers.
-    pub fn split(&self, survey: &Survey, ignores_jobs: bool) -> (Vec<Finding>, Vec<Finding>) {
+    pub fn split(&self, cluster: &Cluster, ignores_jobs: bool) -> (Vec<Finding>, Vec<Finding>) {
         let mut findings = self.unchecked.clone();
         // Without a leader no job can run, and other findings say why.
-        if survey.has_leader && !ignores_jobs {
+        if cluster.has_leader && !ignores_jobs {
             findings.extend(self.job_finding(
-                survey,
+                cluster,
                 Code::JobOverdue,
                 "tenure_jobs_overdue",
                 "overdue jobs",
             ));
-            findings.extend(self.job_finding(survey, Code::JobFailed, "tenure_jobs_failed", "failed jobs"));
+            findings.extend(self.job_finding(cluster, Code::JobFailed, "tenure_jobs_failed", "failed jobs"));
         }
 
         let is_covered = |problem: &Problem| match Code::parse(&problem.code) {
-            Some(Code::JobOverdue | Code::JobFailed) => survey.has_leader,
+            Some(Code::JobOverdue | Code::JobFailed) => cluster.has_leader,
             Some(code @ (Code::MemberUnreachable | Code::MemberUnhealthy)) => {
-                let member = survey.reports().find(|(member, _)| member.label() == problem.name);
+                let member = cluster.reports().find(|(member, _)| member.label() == problem.name);
                 member.is_none_or(|(member, report)| {
                     member.is_waiting || code == Code::MemberUnhealthy && report.is_cut_off()
                 })
@@ -148,11 +148,11 @@ impl Listed {
     }
 
     /// Names the jobs with a problem. If the user may read none of them, the metrics give their number.
-    fn job_finding(&self, survey: &Survey, code: Code, metric: &str, title: &str) -> Option<Finding> {
+    fn job_finding(&self, cluster: &Cluster, code: Code, metric: &str, title: &str) -> Option<Finding> {
         let names = self.problems.iter().filter(|one| one.code == code.as_str()).map(|one| &*one.name);
         let mut jobs = text::list(&names.collect::<Vec<_>>());
         if jobs.is_empty() {
-            let (_, leader) = survey.reports().find(|(member, report)| report.status.leader == member.id)?;
+            let (_, leader) = cluster.reports().find(|(member, report)| report.status.leader == member.id)?;
             let count = leader.metrics.as_ref().ok()?.value(metric).filter(|count| *count > 0.0)?;
             jobs = format!("{count} in all");
         }
@@ -164,9 +164,9 @@ impl Listed {
 
 /// Rewrites the problem of a member that responds to this command, but not to another member. That
 /// one cannot know that it runs.
-fn refine_broken_link(problem: Problem, survey: &Survey) -> Problem {
+fn refine_broken_link(problem: Problem, cluster: &Cluster) -> Problem {
     if problem.code == Code::MemberUnreachable.as_str()
-        && let Some((member, _)) = survey.reports().find(|(member, _)| member.label() == problem.name)
+        && let Some((member, _)) = cluster.reports().find(|(member, _)| member.label() == problem.name)
     {
         let subject = format!("member {} ", problem.name);
         let running = problem.message.replacen(&subject, &format!("{subject}is running, but "), 1);

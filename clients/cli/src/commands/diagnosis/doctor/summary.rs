@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::survey::Survey;
+use super::overview::Cluster;
 use crate::duration::{format_duration, now_unix_ms};
 use crate::output::format_bytes;
 
@@ -14,7 +14,7 @@ const ORIGIN: &str = "tenure_cluster_origin_timestamp_seconds";
 
 /// The facts about one cluster. Each is `None` if no member reports it.
 pub struct Summary<'a> {
-    survey: &'a Survey,
+    cluster: &'a Cluster,
     origin: Option<&'a str>,
     source: Option<&'a str>,
     began_unix_s: Option<u64>,
@@ -23,20 +23,20 @@ pub struct Summary<'a> {
 }
 
 impl<'a> Summary<'a> {
-    pub fn new(survey: &'a Survey) -> Summary<'a> {
+    pub fn new(cluster: &'a Cluster) -> Summary<'a> {
         // A member that joined with version 0.3.0 knows of no recovery, and reports the time 0.
         let origins =
-            survey.metrics().filter_map(|(_, metrics)| Some((metrics.value(ORIGIN)? as u64, metrics)));
+            cluster.metrics().filter_map(|(_, metrics)| Some((metrics.value(ORIGIN)? as u64, metrics)));
         let origin = origins.max_by_key(|(unix_s, _)| *unix_s);
         let label = |name| Some(origin?.1.by_label(ORIGIN, name).next()?.0).filter(|value| !value.is_empty());
 
         let newest =
-            survey.reports().map(|(_, report)| report).max_by_key(|report| report.status.raft_applied_index);
+            cluster.reports().map(|(_, report)| report).max_by_key(|report| report.status.raft_applied_index);
         let keys =
             newest.and_then(|report| report.metrics.as_ref().ok()?.value("etcd_debugging_mvcc_keys_total"));
 
         Summary {
-            survey,
+            cluster,
             origin: label("origin"),
             source: label("source"),
             began_unix_s: origin.map(|(unix_s, _)| unix_s).filter(|unix_s| *unix_s > 0),
@@ -47,7 +47,7 @@ impl<'a> Summary<'a> {
 
     pub fn to_json(&self) -> Value {
         json!({
-            "id": format!("{:x}", self.survey.cluster_id),
+            "id": format!("{:x}", self.cluster.cluster_id),
             "origin": self.origin,
             "source": self.source,
             "beganAt": self.began_unix_s,
@@ -66,7 +66,7 @@ impl fmt::Display for Summary<'_> {
             Some("force") => "continued by --force-new-cluster",
             _ => "origin unknown",
         };
-        write!(f, "cluster {:x}: {origin}", self.survey.cluster_id)?;
+        write!(f, "cluster {:x}: {origin}", self.cluster.cluster_id)?;
 
         if let Some(source) = self.source {
             write!(f, " from cluster {source}")?;
@@ -83,8 +83,8 @@ impl fmt::Display for Summary<'_> {
 }
 
 /// Describes the disk use of the member whose files are largest.
-pub fn describe_disk_use(survey: &Survey) -> Option<String> {
-    let sizes = survey.reports().filter_map(|(_, report)| {
+pub fn describe_disk_use(cluster: &Cluster) -> Option<String> {
+    let sizes = cluster.reports().filter_map(|(_, report)| {
         let files = report.metric("tenure_store_disk_bytes")? + report.metric("tenure_log_disk_bytes")?;
         Some((files as u64, report.status.db_size.unsigned_abs()))
     });

@@ -17,8 +17,8 @@ use crate::failure::{Failure, Obstacle};
 /// Everything that the endpoints lead to.
 #[derive(Default)]
 pub struct Overview {
-    /// One survey for each cluster. If none lists its members, a single survey without members.
-    pub clusters: Vec<Survey>,
+    /// If no cluster lists its members, a single one without members.
+    pub clusters: Vec<Cluster>,
     /// Covers all members that responded, also those that no cluster lists.
     pub splits: Vec<Split>,
     /// The members that do not serve clients yet, each as a description with its reason.
@@ -31,7 +31,7 @@ pub struct Overview {
 
 /// The state of one cluster.
 #[derive(Default)]
-pub struct Survey {
+pub struct Cluster {
     /// 0 if `members` is empty.
     pub cluster_id: u64,
     /// Empty if no member has a cluster yet, or if none accepted the login.
@@ -86,8 +86,8 @@ impl Overview {
     /// Collects the overview, and tries a linearizable read in each cluster that has a leader.
     pub async fn collect_confirmed(endpoints: &Endpoints) -> Result<Overview, Failure> {
         let mut overview = Overview::collect(endpoints).await?;
-        for survey in &mut overview.clusters {
-            survey.is_confirmed = survey.confirm(endpoints).await;
+        for cluster in &mut overview.clusters {
+            cluster.is_confirmed = cluster.confirm(endpoints).await;
         }
         Ok(overview)
     }
@@ -100,11 +100,11 @@ impl Overview {
         // A member's address can lead to a further cluster.
         let mut clusters = Vec::new();
         while let Some(newest) = next_cluster(&responses, &clusters).cloned() {
-            clusters.push(Survey::collect(endpoints, newest, &mut responses).await);
+            clusters.push(Cluster::collect(endpoints, newest, &mut responses).await);
         }
 
         // Without any report of a leader, a refusal could hide a cluster that serves.
-        if !clusters.iter().any(|survey| survey.has_leader)
+        if !clusters.iter().any(|cluster| cluster.has_leader)
             && let Some(refusal) = find_refusal(endpoints, &responses).await
         {
             return Err(refusal);
@@ -113,18 +113,18 @@ impl Overview {
             return Overview::without_member_list(endpoints, responses).await;
         }
 
-        let serving = clusters.iter().filter(|survey| survey.has_leader).flat_map(Survey::reports);
+        let serving = clusters.iter().filter(|cluster| cluster.has_leader).flat_map(Cluster::reports);
         let serving: Vec<String> = serving.map(|(_, report)| endpoints.url_of(&report.address)).collect();
-        for survey in clusters.iter_mut().filter(|survey| !survey.has_leader) {
-            let mut urls = survey.listed.iter().flat_map(|member| &member.client_urls);
-            survey.is_replaced = urls.any(|url| serving.contains(&endpoints.url_of(url)));
+        for cluster in clusters.iter_mut().filter(|cluster| !cluster.has_leader) {
+            let mut urls = cluster.listed.iter().flat_map(|member| &member.client_urls);
+            cluster.is_replaced = urls.any(|url| serving.contains(&endpoints.url_of(url)));
         }
 
         let mut overview = Overview::default();
         for response in &responses {
-            let member = clusters.iter().find_map(|survey| {
-                survey.listed.iter().find(|member| {
-                    response.is_from(survey.cluster_id, member)
+            let member = clusters.iter().find_map(|cluster| {
+                cluster.listed.iter().find(|member| {
+                    response.is_from(cluster.cluster_id, member)
                         || response.is_advertised_by(endpoints, member)
                 })
             });
@@ -141,7 +141,7 @@ impl Overview {
         Ok(Overview { clusters, splits: confirm_splits(endpoints, &responses).await, ..overview })
     }
 
-    /// Returns a survey without members if an endpoint waits, or if the endpoints have no leader.
+    /// Returns a cluster without members if an endpoint waits, or if the endpoints have no leader.
     /// Otherwise fails, with the most telling failure if there is one.
     async fn without_member_list(
         endpoints: &Endpoints,
@@ -158,9 +158,9 @@ impl Overview {
         if !waiting.is_empty() || (!has_leader && leaders.contains(&Some(false))) {
             let splits = confirm_splits(endpoints, &responses).await;
             let headcount = Some(Headcount::of(&pages, responses.len()));
-            let survey =
-                Survey { headcount, has_leader, is_starting: !waiting.is_empty(), ..Survey::default() };
-            return Ok(Overview { clusters: vec![survey], splits, waiting, ..Overview::default() });
+            let cluster =
+                Cluster { headcount, has_leader, is_starting: !waiting.is_empty(), ..Cluster::default() };
+            return Ok(Overview { clusters: vec![cluster], splits, waiting, ..Overview::default() });
         }
 
         let no_list = || Failure::failed("no endpoint returned the member list; pass a voter in --endpoints");
@@ -170,14 +170,14 @@ impl Overview {
 }
 
 /// Returns the report with the newest member list of a cluster that is not among `known`.
-fn next_cluster<'a>(responses: &'a [Response], known: &[Survey]) -> Option<&'a Report> {
-    let is_new = |report: &&Report| known.iter().all(|survey| survey.cluster_id != report.cluster_id());
+fn next_cluster<'a>(responses: &'a [Response], known: &[Cluster]) -> Option<&'a Report> {
+    let is_new = |report: &&Report| known.iter().all(|cluster| cluster.cluster_id != report.cluster_id());
     Report::with_newest_list(responses.iter().filter_map(Response::report).filter(is_new))
 }
 
-impl Survey {
+impl Cluster {
     /// Examines the members that `newest` lists. Adds the responses of those not queried before.
-    async fn collect(endpoints: &Endpoints, newest: Report, responses: &mut Vec<Response>) -> Survey {
+    async fn collect(endpoints: &Endpoints, newest: Report, responses: &mut Vec<Response>) -> Cluster {
         let cluster_id = newest.cluster_id();
         let listed = newest.members;
 
@@ -198,7 +198,7 @@ impl Survey {
         let has_leader =
             members.iter().flat_map(|member| &member.report).any(|report| report.status.leader != 0);
         let is_starting = !members.iter().any(Member::is_voter);
-        Survey { cluster_id, members, listed, has_leader, is_starting, ..Survey::default() }
+        Cluster { cluster_id, members, listed, has_leader, is_starting, ..Cluster::default() }
     }
 
     /// Returns whether any voter completes a linearizable read in time.

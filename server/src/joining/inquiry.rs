@@ -31,7 +31,7 @@ const INVITATION_INTERVAL: Duration = Duration::from_millis(50);
 const INVITATION_WINDOW: Duration = Duration::from_millis(250);
 
 /// The means to query other members before this one has an identity.
-pub struct Survey<'a> {
+pub struct Inquiry<'a> {
     pub net: &'a Arc<dyn Net>,
     pub clock: &'a dyn Clock,
     pub readiness: &'a Readiness,
@@ -40,8 +40,8 @@ pub struct Survey<'a> {
     pub timeout: Duration,
 }
 
-impl Survey<'_> {
-    /// Repeats a seed's survey until the decision is not to wait. A seed is refused only if it is the
+impl Inquiry<'_> {
+    /// Repeats a seed's inquiry until the decision is not to wait. A seed is refused only if it is the
     /// sole member of its list; one of several waits for the operator to stop the others.
     ///
     /// The decision to found a cluster must last for `hold`. While a member is silent, it must also
@@ -74,7 +74,7 @@ impl Survey<'_> {
         }
     }
 
-    /// Repeats the survey of an empty member in the state `new` until the decision is not to wait.
+    /// Repeats the inquiry of an empty member in the state `new` until the decision is not to wait.
     ///
     /// The member agrees to a founding only after members with data have had time to call it. That is
     /// `sole_wait` if its list names only itself. A refusal must last while a seed may be starting.

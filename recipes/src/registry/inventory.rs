@@ -1,6 +1,6 @@
 //! Determines a service's state. The existence and the leases of its keys show which instances are
 //! alive, lost or draining; values are read only to decide about mass-loss protection. A partial
-//! survey reads only some instances, and counts the others.
+//! inventory reads only some instances, and counts the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,14 +15,14 @@ use super::policy::Policy;
 use crate::primitives::{Failure, Primitives};
 use crate::reads::{Freshness, Reads};
 
-/// The keys of an instance that a partial survey reads.
+/// The keys of an instance that a partial inventory reads.
 const SURVEYED_KEYS: [InstanceKey; 4] =
     [InstanceKey::Instance, InstanceKey::Alive, InstanceKey::Draining, InstanceKey::DrainTimer];
 /// Number of instances per read. etcd allows 128 operations.
 const INSTANCES_PER_READ: usize = 120 / SURVEYED_KEYS.len();
 
 #[derive(Debug, Default)]
-pub struct Survey {
+pub struct Inventory {
     /// Only some instances were read. The service has no protection, needs none, and has no
     /// unfinished change of its projections.
     pub is_partial: bool,
@@ -39,14 +39,14 @@ pub struct Survey {
     pub projecting: Option<KeyValue>,
 }
 
-impl Survey {
+impl Inventory {
     /// Returns the silent instances that are not marked as lost.
     pub fn silent(&self) -> Vec<String> {
         let silent = self.instances.iter().filter(|(id, lost)| !**lost && !self.alive.contains(*id));
         silent.map(|(id, _)| id.clone()).collect()
     }
 
-    /// Returns the silent and recently lost instances that are not marked as kept. Requires a survey
+    /// Returns the silent and recently lost instances that are not marked as kept. Requires an inventory
     /// that has read values.
     pub fn unkept(&self) -> Vec<String> {
         let unkept = self.candidates().filter(|(stored, is_alive)| !is_alive && !stored.record.silent);
@@ -77,7 +77,7 @@ impl Survey {
         }
     }
 
-    /// Returns the evidence for or against a protection. Requires a survey that has read values.
+    /// Returns the evidence for or against a protection. Requires an inventory that has read values.
     pub fn evidence(&self) -> Evidence {
         Evidence::new(self.candidates().map(|(stored, is_alive)| (&stored.record, is_alive)))
     }
@@ -121,26 +121,30 @@ impl Survey {
 }
 
 impl<P: Primitives> Registry<P> {
-    /// Surveys only the instances `ids`, each at one revision. Surveys the whole service if their
+    /// Takes stock only of the instances `ids`, each at one revision. Takes stock of the whole service if their
     /// transitions may depend on other instances.
-    pub(super) async fn survey_instances(&self, service: &str, ids: &[String]) -> Result<Survey, Failure> {
-        let mut survey = Survey { is_partial: true, ..Survey::default() };
+    pub(super) async fn inventory_instances(
+        &self,
+        service: &str,
+        ids: &[String],
+    ) -> Result<Inventory, Failure> {
+        let mut inventory = Inventory { is_partial: true, ..Inventory::default() };
         for batch in ids.chunks(INSTANCES_PER_READ) {
             let keys_of = |id| SURVEYED_KEYS.map(|kind| self.keys.instance_key(kind, service, id));
             let reads = batch.iter().map(String::as_str).flat_map(keys_of).fold(Reads::default(), Reads::key);
             for kv in reads.run(&self.primitives, Freshness::Linearizable).await?.into_kvs() {
                 if let Some(key) = self.keys.parse(&kv.key) {
-                    survey.insert(key, kv);
+                    inventory.insert(key, kv);
                 }
             }
         }
 
         // Count afterwards, so that the counts include the silent instances found above.
-        if self.needs_full_survey(service).await? { self.survey(service).await } else { Ok(survey) }
+        if self.needs_full_inventory(service).await? { self.inventory(service).await } else { Ok(inventory) }
     }
 
     /// Returns whether the service is protected, may have to be, or is changing its projections.
-    async fn needs_full_survey(&self, service: &str) -> Result<bool, Failure> {
+    async fn needs_full_inventory(&self, service: &str) -> Result<bool, Failure> {
         let reads = Reads::default()
             .key(self.keys.policy(service))
             .key(self.keys.service_key(ServiceKey::Protection, service))
@@ -158,25 +162,25 @@ impl<P: Primitives> Registry<P> {
 
     /// Reads all keys of a service at one revision, with their values if it is protected or has
     /// silent instances.
-    pub(super) async fn survey(&self, service: &str) -> Result<Survey, Failure> {
-        let survey = self.scan_service(service, Scan::KeysOnly).await?;
-        if survey.protection.is_none() && survey.silent().is_empty() {
-            return Ok(survey);
+    pub(super) async fn inventory(&self, service: &str) -> Result<Inventory, Failure> {
+        let inventory = self.scan_service(service, Scan::KeysOnly).await?;
+        if inventory.protection.is_none() && inventory.silent().is_empty() {
+            return Ok(inventory);
         }
         self.scan_service(service, Scan::WithValues).await
     }
 
-    async fn scan_service(&self, service: &str, scan: Scan) -> Result<Survey, Failure> {
-        let mut survey = Survey::default();
+    async fn scan_service(&self, service: &str, scan: Scan) -> Result<Inventory, Failure> {
+        let mut inventory = Inventory::default();
         let range = self.keys.service(service);
         let collect = |kv: KeyValue| {
             if let Some(key) = self.keys.parse(&kv.key) {
-                survey.insert(key, kv);
+                inventory.insert(key, kv);
             }
         };
 
         match self.scan(&range, LATEST, Freshness::Linearizable, scan, collect).await {
-            Ok(_) => Ok(survey),
+            Ok(_) => Ok(inventory),
             Err(Failure::Compacted { .. }) => {
                 Err(Failure::contended("a compaction interrupted the read of the service; retry"))
             }
