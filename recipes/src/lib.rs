@@ -8,7 +8,6 @@
 
 pub mod acquisitions;
 mod attempt;
-pub mod census;
 pub mod check;
 pub mod election;
 pub mod etcd;
@@ -23,15 +22,13 @@ pub mod patroni;
 #[doc(hidden)]
 pub mod planted;
 pub mod primitives;
-pub mod problems;
-mod reads;
+pub mod reads;
 pub mod refusal;
 pub mod registry;
 pub mod session;
-mod step;
+pub mod step;
 pub mod tracking;
 mod turns;
-pub mod v2;
 mod view_reads;
 mod views;
 

@@ -14,7 +14,7 @@ use crate::turns::Turn;
 use crate::views::Views;
 
 /// The lease id of a key that never expires.
-pub(crate) const NO_LEASE: i64 = 0;
+pub const NO_LEASE: i64 = 0;
 
 /// Delay in milliseconds between the expiry of a lease and its removal. It protects clients that
 /// wrongly count the TTL from the response instead of the request, if the response took no longer

@@ -53,7 +53,7 @@ use crate::checks::CheckResults;
 use crate::config::Config;
 use crate::metrics::Grpc;
 use crate::node::Node;
-use crate::scrape::Problems;
+use crate::problems::Problems;
 use crate::transport::{ServiceEntry, Services};
 pub use claims::confirm as confirm_claims;
 pub use etcd::kv::GUARDS as GUARD_HEADERS;

@@ -13,6 +13,7 @@ pub mod metrics;
 pub mod node;
 pub mod peers;
 mod planted;
+pub mod problems;
 pub mod process;
 pub mod raft;
 mod retry;

@@ -3,7 +3,7 @@
 //! exist from the start with the value 0, so that rates are always defined.
 //!
 //! Each module above receives its own family of metrics. Counting is an addition, without a lookup
-//! by name. Values that can be computed on request are not kept here; see `scrape/`. No label has a
+//! by name. Values that can be computed on request are not kept here; see `scrape`. No label has a
 //! value that a client chooses.
 //!
 //! | file        | content                                                       |

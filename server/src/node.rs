@@ -69,10 +69,11 @@ use tenure_disk::store::Store;
 use tenure_disk::wal::Wal;
 use tenure_proto::internal::MemberPublish;
 use tenure_proto::internal::command::Operation;
-use tenure_recipes::{Root, election, lock, v2};
+use tenure_recipes::{Root, election, lock};
 use tenure_state::level::OLDEST;
 use tenure_state::raise::Skip;
 use tenure_state::{LessorLimits, Machine};
+use tenure_v2 as v2;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 

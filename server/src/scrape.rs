@@ -1,53 +1,24 @@
 //! Builds the metrics page. Counters are in the registry already; values that can be computed from
 //! the state are read here, on request, so that they cost nothing otherwise. This runs on its own
-//! thread and in steps, so that requests continue.
-//!
-//! | file       | content                                                           |
-//! |------------|-------------------------------------------------------------------|
-//! | `member`   | leadership, position in the log, proposals in progress            |
-//! | `identity` | origin of the cluster, calls of other clusters, stale flags       |
-//! | `store`    | keys, leases, watches, bytes                                      |
-//! | `disks`    | free space on the file systems                                    |
-//! | `network`  | traffic with other members and clients                            |
-//! | `certificates` | expiry of the certificates in use                             |
-//! | `recipes`  | sessions, locks, elections and instances, counted by their keys   |
-//! | `jobs`     | scheduled jobs, from their records                                |
-//! | `problems` | the one scan of the keys, and what needs attention                |
+//! thread and in steps, so that requests continue. `problems` reads the member's facts and the keys.
 
-mod cached;
-mod certificates;
-mod disks;
-mod identity;
-mod jobs;
-mod member;
 mod network;
-mod problems;
 mod recipes;
-mod scan;
-mod store;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use tenure_data::ids::{ClusterId, MemberId};
-use tenure_proto::internal::MemberFacts;
-use tenure_recipes::problems::members::LIMITS;
+use tenure_problems::members::LIMITS;
 use tokio::sync::Mutex;
 
 use crate::config::Config;
 use crate::metrics::{Counter, Process, Registry};
 use crate::node::Node;
+use crate::problems::{CertificateMetrics, HAS_LEADER, Problems};
 use crate::runtime::simulation;
 use crate::transport::traffic::Traffic;
-pub use certificates::CertificateMetrics;
-use disks::DiskMetrics;
-use identity::IdentityMetrics;
-use jobs::JobMetrics;
-use member::MemberMetrics;
 use network::NetworkMetrics;
-pub use problems::{Problems, Report};
 use recipes::RecipeMetrics;
-use store::StoreMetrics;
 
 /// Time for which a page waits for other members, so that one that hangs cannot fail the scrape.
 const PROBE_PATIENCE: Duration = Duration::from_millis(200);
@@ -64,29 +35,7 @@ pub struct Scrape {
 struct Collectors {
     network: NetworkMetrics,
     recipes: RecipeMetrics,
-    jobs: JobMetrics,
     process: Process,
-}
-
-/// The sources of this member's facts. Reading them also updates their metrics.
-struct FactMetrics {
-    member: MemberMetrics,
-    identity: IdentityMetrics,
-    store: StoreMetrics,
-    disks: DiskMetrics,
-    certificates: CertificateMetrics,
-}
-
-impl FactMetrics {
-    fn read(&self, now_ms: u64) -> MemberFacts {
-        let mut facts = MemberFacts::default();
-        self.member.update(&mut facts);
-        self.identity.update(&mut facts);
-        self.store.update(&mut facts);
-        self.disks.update(&mut facts);
-        self.certificates.update(&mut facts, now_ms);
-        facts
-    }
 }
 
 impl Scrape {
@@ -94,24 +43,15 @@ impl Scrape {
     pub fn new(
         node: &Node,
         config: &Config,
-        (cluster, member): (ClusterId, MemberId),
         registry: Arc<Registry>,
         clients: Arc<Traffic>,
         certificates: CertificateMetrics,
     ) -> Scrape {
         let started_unix_ms = node.clock.unix_ms().saturating_sub(node.clock.now_ms());
-        let facts = FactMetrics {
-            member: MemberMetrics::new(node, (cluster, member), started_unix_ms, &registry),
-            identity: IdentityMetrics::new(node, config, &registry),
-            store: StoreMetrics::new(node, &registry),
-            disks: DiskMetrics::new(config, registry.clone(), node.meters.clone()),
-            certificates,
-        };
-        let problems = Arc::new(Problems::new(node, config, registry.clone(), facts));
+        let problems = Arc::new(Problems::new(node, config, registry.clone(), certificates));
         let collectors = Collectors {
-            network: NetworkMetrics::new(node, member, registry.clone(), clients),
+            network: NetworkMetrics::new(node, node.peers.local_id(), registry.clone(), clients),
             recipes: RecipeMetrics::new(&registry),
-            jobs: JobMetrics::new(node, config),
             process: Process::new(&registry, started_unix_ms),
         };
 
@@ -142,7 +82,7 @@ impl Scrape {
     /// Renders the few metrics of a member whose node does not run yet.
     pub fn page_before_node(registry: &Registry) -> String {
         // Registering is enough, because the gauge starts at 0.
-        drop(registry.gauge(member::HAS_LEADER, &[]));
+        drop(registry.gauge(HAS_LEADER, &[]));
         registry.render()
     }
 
@@ -155,11 +95,12 @@ impl Scrape {
         self.served.increment(1);
 
         let registry = self.registry.clone();
+        let problems = self.problems.clone();
         let collect = move || {
             collectors.network.update();
-            collectors.recipes.set(&report.scan.census);
+            collectors.recipes.set(report.census());
             collectors.process.update();
-            registry.render() + &collectors.jobs.render(&report.scan.jobs) + &report.render(&collectors.jobs)
+            registry.render() + &problems.render(&report)
         };
         simulation::blocking(collect).await.ok()
     }

@@ -197,9 +197,7 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
     tenure_disk::store::forbid_waiting();
     startup.remember_lost_entries(&node);
 
-    let ids = (identity.cluster, identity.member);
-    let scrape =
-        Scrape::new(&node, &config, ids, registry.clone(), ports.traffic.clone(), tls.metrics(&registry));
+    let scrape = Scrape::new(&node, &config, registry.clone(), ports.traffic.clone(), tls.metrics(&registry));
     let scrape = Arc::new(scrape);
     let checks = Checks::new(&config.check_networks, &node, &registry);
     startup.port.open(node.peer_services([checks.service(), scrape.problems.service()]), node.peers.clone());

@@ -48,7 +48,7 @@ impl Eligibility {
         missing_label(candidate, &self.required_labels)
     }
 
-    pub(crate) fn lacks_quorum_for(&self, candidate: &Candidate) -> bool {
+    pub fn lacks_quorum_for(&self, candidate: &Candidate) -> bool {
         candidate.needs_quorum && self.quorum == 0
     }
 

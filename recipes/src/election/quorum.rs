@@ -18,7 +18,7 @@ const NAMED_MAX: usize = 5;
 const RECORDED_MAX: usize = 16;
 
 /// The reports for one vacancy.
-pub(crate) struct Reports<'a> {
+pub struct Reports<'a> {
     quorum: usize,
     eligibility: &'a Eligibility,
     /// Eligible candidates with a report, in the order in which they were given.

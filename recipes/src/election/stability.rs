@@ -7,7 +7,7 @@ use tenure_proto::tenure::v1::{ElectionPolicy, ElectionTerm};
 use crate::registry::FAILURES_KEPT;
 
 /// Length below which a term is brief. So is one whose leader never becomes ready.
-pub(crate) const BRIEF_MS: i64 = 5_000;
+pub const BRIEF_MS: i64 = 5_000;
 /// Length of a vacancy, beyond the policy's pauses, that ends a series of brief terms. Tasks that a
 /// scheduler starts are further apart.
 const BREAK_MS: i64 = 10_000;
@@ -23,7 +23,7 @@ pub(super) fn record_end(term: &mut ElectionTerm) {
 
 /// Returns the start of the series of brief terms to which `term` belongs so far, unless that series
 /// has ended.
-pub(crate) fn brief_since(term: &ElectionTerm, policy: &ElectionPolicy, now_unix_ms: i64) -> Option<i64> {
+pub fn brief_since(term: &ElectionTerm, policy: &ElectionPolicy, now_unix_ms: i64) -> Option<i64> {
     let is_running = term.end() == End::Running;
     let end_unix_ms = if is_running { now_unix_ms } else { term.end_unix_ms };
     let pauses_ms = policy.settle_s.saturating_add(policy.lock_delay_s).saturating_mul(1_000);

@@ -50,7 +50,7 @@ pub const KIND: &str = "lock";
 
 /// Values of the `upgraded` parameter, which selects one of an owner's two holder keys. A grant
 /// starts on the original key, and each upgrade moves it to the other one to give it a new token.
-pub(crate) const ORIGINAL: bool = false;
+pub const ORIGINAL: bool = false;
 pub(crate) const UPGRADED: bool = true;
 
 impl<'a> Keys<'a> {

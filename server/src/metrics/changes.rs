@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
+use tenure_problems::census::KeyEvent;
 use tenure_recipes::Root;
-use tenure_recipes::census::KeyEvent;
 use tenure_state::{Change, Previous};
 
 use super::{Counter, Registry};

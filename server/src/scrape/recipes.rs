@@ -1,6 +1,6 @@
 //! Reports the numbers of sessions, locks, elections and instances.
 
-use tenure_recipes::census::{Census, State};
+use tenure_problems::census::{Census, State};
 
 use crate::metrics::{Gauge, Registry};
 

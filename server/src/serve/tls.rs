@@ -9,7 +9,7 @@ use tenure_data::urls::Url;
 use super::Error;
 use crate::config::{Config, ListenUrl, Report};
 use crate::metrics::Registry;
-use crate::scrape::CertificateMetrics;
+use crate::problems::CertificateMetrics;
 use crate::transport::net::PeerTls;
 use crate::transport::tls::{self, Acceptor, Connector};
 

@@ -4,7 +4,7 @@ mod trends;
 
 use std::collections::BTreeSet;
 
-use tenure_recipes::problems::Code;
+use tenure_problems::Code;
 
 use crate::workspace::read;
 

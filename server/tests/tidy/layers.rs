@@ -34,7 +34,7 @@ const CONFINED_LIBRARIES: &[(&str, &[&str])] = &[
             "server/src/node/level.rs",
             "server/src/node/members",
             "server/src/peers",
-            "server/src/scrape/problems/members.rs",
+            "server/src/problems/members.rs",
             "server/src/raft/network",
             "server/src/retry.rs",
             "server/src/serve",

@@ -1,9 +1,9 @@
 //! The problems of elections over time: each way to have no working leader, and each harmless one.
 
+use tenure_problems::Code::{self, ElectionDegraded, ElectionUnstable, ElectionVacant};
+use tenure_problems::{Examination, Problem, Refusals};
 use tenure_proto::internal::RefusedCandidate;
 use tenure_proto::tenure::v1::*;
-use tenure_recipes::problems::Code::{self, ElectionDegraded, ElectionUnstable, ElectionVacant};
-use tenure_recipes::problems::{Examination, Problem, Refusals};
 use tenure_recipes::{Primitives, Root};
 
 use super::fixture::{Fixture, NAME, campaign};

@@ -1,5 +1,6 @@
 //! Tests which departures of instances remain problems, and what ends those.
 
+use tenure_problems::{Code, Examination};
 use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::retire_response::Outcome;
@@ -7,7 +8,6 @@ use tenure_proto::tenure::v1::set_instance_request::Change;
 use tenure_proto::tenure::v1::{
     DeregisterRequest, Drain, Health, RegisterRequest, Registration, ServicePolicy,
 };
-use tenure_recipes::problems::{Code, Examination};
 use tenure_recipes::{EXPIRY_GRACE_MS, Primitives, Root};
 
 use super::fixture::{Fixture, SERVICE, instance};

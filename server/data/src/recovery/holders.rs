@@ -16,8 +16,9 @@ use tenure_proto::internal::{Command, LeaseGrant, LeaseRevoke};
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::Session;
 use tenure_recipes::layout::{ElectionKey, InternalKey, LockKey};
-use tenure_recipes::{Root, session, v2};
+use tenure_recipes::{Root, session};
 use tenure_state::{Fatal, Key, Lease, LeaseId, LeaseOwner, Machine, Position, Records};
+use tenure_v2 as v2;
 
 use crate::apply::Batch;
 use crate::load;

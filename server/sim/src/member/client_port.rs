@@ -13,8 +13,9 @@ use tenured::config::{self, Config, Invocation};
 use tenured::credentials::{Passwords, Tokens};
 use tenured::metrics::{Grpc, Registry, Requests};
 use tenured::node::Node;
+use tenured::problems::CertificateMetrics;
 use tenured::runtime::ids::Rng;
-use tenured::scrape::{CertificateMetrics, Scrape};
+use tenured::scrape::Scrape;
 use tenured::transport::net::PeerListener;
 use tenured::transport::tls::TlsSocket;
 use tenured::transport::{self, ConnectionInfo, HttpLimits, ServiceEntry, Staged};
@@ -53,10 +54,9 @@ pub fn configure(index: usize, members: usize) -> Config {
 }
 
 impl ClientPort {
-    pub fn new(config: Arc<Config>, node: &Node, identity: &Identity, registry: Arc<Registry>) -> ClientPort {
+    pub fn new(config: Arc<Config>, node: &Node, registry: Arc<Registry>) -> ClientPort {
         let certificates = CertificateMetrics { registry: registry.clone(), clients: None, peers: None };
-        let ids = (identity.cluster, identity.member);
-        let scrape = Scrape::new(node, &config, ids, registry.clone(), Arc::default(), certificates);
+        let scrape = Scrape::new(node, &config, registry.clone(), Arc::default(), certificates);
         let checks = Checks::new(&config.check_networks, node, &registry);
         ClientPort { config, registry, scrape, checks }
     }

@@ -98,7 +98,7 @@ impl MemberTask {
         let node = self.start_node(&identity, rng, &registry).await?;
         self.published.lock().handles = Some(handles(&node));
 
-        let mut clients = self.flags.clone().map(|flags| ClientPort::new(flags, &node, &identity, registry));
+        let mut clients = self.flags.clone().map(|flags| ClientPort::new(flags, &node, registry));
         port.open(node.peer_services(clients.iter().flat_map(ClientPort::peer_services)), node.peers.clone());
         let peer_server = match peer_server {
             Some(server) => server,

@@ -19,9 +19,9 @@ use crate::api::pipeline::authentication::login::{Credentials, password_status};
 use crate::api::status;
 use crate::credentials::{SignError, new_signing_key};
 use crate::node::{Authorizer, View, Writer};
+use crate::problems::Problems;
 use crate::raft::Unavailable;
 use crate::retry::ErrorKind;
-use crate::scrape::Problems;
 use crate::transport::RequestOrigin;
 
 /// Metadata of the status response with the caller's name.

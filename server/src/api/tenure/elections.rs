@@ -25,8 +25,8 @@ use crate::api::reason;
 use crate::api::store::ClientStore;
 use crate::api::streams::{self, ResponseStream};
 use crate::node::LocalStore;
+use crate::problems::Problems;
 use crate::runtime::offload::{self, Lane};
-use crate::scrape::Problems;
 
 /// Maximum time between two events of a stream, so that clients can tell a quiet stream from a dead
 /// one.

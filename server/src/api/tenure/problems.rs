@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tenure_grpc::tenure_v1::problems_server;
+use tenure_problems::{Kind, Problem, members};
 use tenure_proto::internal::{Author, Claims};
 use tenure_proto::tenure::v1::retire_request::Subject;
 use tenure_proto::tenure::v1::{
     self, ListProblemsRequest, ListProblemsResponse, RetireRequest, RetireResponse,
 };
-use tenure_recipes::problems::{Kind, Problem, members};
 use tenure_recipes::{Reason, Refusal, Root, job};
 use tonic::{Request, Response, Status};
 
@@ -19,8 +19,8 @@ use crate::api::pipeline::authentication;
 use crate::api::status;
 use crate::api::store::ClientStore;
 use crate::node::{Node, View};
+use crate::problems::{Problems, Report};
 use crate::runtime::simulation;
-use crate::scrape::{Problems, Report};
 
 /// Number of problems in a response.
 const LISTED_MAX: usize = 1_000;

@@ -13,9 +13,9 @@ use super::activity::Activity;
 use crate::metrics::Grpc;
 use crate::node::{DatabaseSize, Members, Node};
 use crate::peers::Peers;
+use crate::problems::Problems;
 use crate::raft::{Consensus, Problem, View};
 use crate::runtime::clock::Clock;
-use crate::scrape::Problems;
 
 /// Precision of the times of revisions.
 const TICK: Duration = Duration::from_secs(1);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde_json::json;
 use tenure_recipes::Failure;
-use tenure_recipes::v2::{self, Conflict};
+use tenure_v2::{self as v2, Conflict};
 use tonic::body::Body;
 use tonic::codegen::http::header::{HeaderValue, WWW_AUTHENTICATE};
 use tonic::codegen::http::{Response, StatusCode};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use percent_encoding::{percent_decode, percent_decode_str};
-use tenure_recipes::v2::{Action, Condition, Path, Write};
+use tenure_v2::{Action, Condition, Path, Write};
 use tonic::codegen::http::Method;
 
 use super::error::{

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use tenure_proto::etcdserverpb::{Member, MemberListRequest, MemberListResponse};
-use tenure_recipes::v2::format_time;
+use tenure_v2::format_time;
 use tonic::body::Body;
 use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{Response, StatusCode};

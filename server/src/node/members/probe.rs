@@ -3,8 +3,8 @@
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tenure_grpc::internal::joining_client::JoiningClient;
+use tenure_problems::clocks::Reading;
 use tenure_proto::internal::DescribeRequest;
-use tenure_recipes::problems::clocks::Reading;
 
 use super::Members;
 use crate::peers::Lane;

@@ -16,7 +16,7 @@ use std::time::Duration;
 use clap::Args;
 use futures::future::join_all;
 use serde_json::{Value, json};
-use tenure_recipes::problems::{Code, members};
+use tenure_problems::{Code, members};
 
 use self::checks::{Finding, Thresholds};
 use self::metrics::Metrics;

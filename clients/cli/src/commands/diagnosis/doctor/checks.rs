@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use clap::Args;
+use tenure_problems::{Kind, Severity};
 use tenure_proto::tenure::v1::{Problem, ProblemLimits};
-use tenure_recipes::problems::{Kind, Severity};
 use tenure_state::Revision;
 use tenure_state::raise::{self, Skip};
 
@@ -278,7 +278,7 @@ mod tests {
         let matches = Thresholds::augment_args(clap::Command::new("doctor")).get_matches_from(["doctor"]);
         assert_eq!(
             Thresholds::from_arg_matches(&matches).unwrap().limits(),
-            tenure_recipes::problems::members::LIMITS
+            tenure_problems::members::LIMITS
         );
     }
 

@@ -5,8 +5,8 @@ use std::future::ready;
 
 use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
+use tenure_problems::members;
 use tenure_proto::etcdserverpb::{self, AlarmType};
-use tenure_recipes::problems::members;
 
 use super::metrics::Metrics;
 use super::report::{CALL_TIMEOUT, Report, fetch_metrics};

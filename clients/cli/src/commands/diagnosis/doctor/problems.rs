@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use futures::future::join_all;
 use tenure_grpc::tenure_v1::problems_client::ProblemsClient;
+use tenure_problems::members::{self, LIMITS};
+use tenure_problems::{self as rules, Code};
 use tenure_proto::tenure::v1::{ListProblemsRequest, ListProblemsResponse, Problem, ProblemLimits};
-use tenure_recipes::problems::members::{self, LIMITS};
-use tenure_recipes::problems::{self as rules, Code};
 
 use super::checks::{CHECK_LINKS, Finding, is_of_cluster, warning};
 use super::overview::{Cluster, Member};

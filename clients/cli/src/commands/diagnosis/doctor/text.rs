@@ -1,6 +1,6 @@
 //! Formats findings for a reader: causes before their effects, and one paragraph for each code.
 
-use tenure_recipes::problems::{Severity, shell_word};
+use tenure_problems::{Severity, shell_word};
 
 use super::checks::{Finding, is_of_cluster};
 use crate::duration::format_age;
@@ -122,7 +122,7 @@ fn group<T: Copy, K: PartialEq>(items: impl IntoIterator<Item = T>, key_of: impl
 
 #[cfg(test)]
 mod tests {
-    use tenure_recipes::problems::{Code, Problem};
+    use tenure_problems::{Code, Problem};
 
     use super::*;
 

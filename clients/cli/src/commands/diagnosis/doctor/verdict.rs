@@ -1,7 +1,7 @@
 //! Decides whether a cluster serves its clients, which is the first line of the report.
 
+use tenure_problems::members::STALL_S;
 use tenure_proto::etcdserverpb::AlarmType;
-use tenure_recipes::problems::members::STALL_S;
 
 use super::overview::{Cluster, Overview};
 

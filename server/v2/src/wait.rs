@@ -6,7 +6,7 @@ use super::node::{Event, Removal, Stored, undecodable};
 use super::path::{NODES, Path, REMOVAL};
 use super::read::{key_at, latest};
 use super::{Conflict, Error};
-use crate::{Changes, Failure, Primitives};
+use tenure_recipes::{Changes, Failure, Primitives};
 
 pub struct Watcher<P: Primitives> {
     /// The store's revision when the watch began.

@@ -11,9 +11,9 @@ use super::node::{Action, DIRECTORY_RECORD, Event, Record, Removal, Stored};
 use super::path::{MORTAL, NODES, Path, REMOVAL, SEQUENCE, TIMERS};
 use super::read::{Lookup, key_at, latest, page};
 use super::{Conflict, Error};
-use crate::primitives::NO_LEASE;
-use crate::step::Step;
-use crate::{Failure, Primitives};
+use tenure_recipes::primitives::NO_LEASE;
+use tenure_recipes::step::Step;
+use tenure_recipes::{Failure, Primitives};
 
 const ATTEMPTS_MAX: i64 = 64;
 /// Maximum number of leases that the removal of a directory revokes. The store ends the others.

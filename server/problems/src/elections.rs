@@ -8,10 +8,10 @@ use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::{Candidate, ElectionPolicy, ElectionTerm, RankReport};
 
 use super::{Code, Problem};
-use crate::election::Eligibility;
-use crate::election::quorum::Reports;
-use crate::election::stability::{BRIEF_MS, brief_since, is_starting};
-use crate::planted::{self, Bug};
+use tenure_recipes::election::Eligibility;
+use tenure_recipes::election::quorum::Reports;
+use tenure_recipes::election::stability::{BRIEF_MS, brief_since, is_starting};
+use tenure_recipes::planted::{self, Bug};
 
 /// Time without a working leader that no cause excuses. With the default TTL, it ends a minute after
 /// a leader's death.

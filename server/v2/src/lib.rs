@@ -24,7 +24,7 @@ pub use read::get;
 pub use wait::Watcher;
 pub use write::{Condition, Write, expire, expiry, write};
 
-use crate::Failure;
+use tenure_recipes::Failure;
 
 /// The reasons for which the tree refuses a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

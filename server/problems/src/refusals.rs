@@ -7,7 +7,7 @@ use tenure_proto::internal::RefusedCandidate;
 
 use super::USER_CHARS_MAX;
 use super::elections::LEADERLESS_MS;
-use crate::check;
+use tenure_recipes::check;
 
 /// Time without a refusal that ends a series. A client pauses for at most 5 s, but a load balancer
 /// may spread its attempts over five members.

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use tenure_problems::USER_CHARS_MAX;
 use tenure_proto::internal::certificate_expiry::Owner;
 use tenure_proto::internal::{CertificateExpiry, MemberFacts};
-use tenure_recipes::problems::USER_CHARS_MAX;
 
 use crate::metrics::Registry;
 use crate::transport::net::PeerTls;

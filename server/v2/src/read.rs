@@ -8,8 +8,8 @@ use tenure_proto::mvccpb::KeyValue;
 use super::node::{Action, Event, NODE_BYTES, Node, Stored};
 use super::path::{NODES, Path, TIMERS};
 use super::{Conflict, Error};
-use crate::reads::{Freshness, Reads};
-use crate::{Failure, Primitives};
+use tenure_recipes::reads::{Freshness, Reads};
+use tenure_recipes::{Failure, Primitives};
 
 /// Pages of a listing start small, and grow while their values are small.
 const FIRST_PAGE_KEYS: usize = 8;

@@ -5,11 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use tenure_problems::clocks::{self, Reading};
+use tenure_problems::{Code, Forecast, Problem, members, within};
 use tenure_proto::internal::{MemberFacts, Observation};
-use tenure_recipes::problems::clocks::{self, Reading};
-use tenure_recipes::problems::{Code, Forecast, Problem, members, within};
 use tokio::sync::Mutex;
 
+use super::cached::{Cached, Responses};
+use super::facts::FactMetrics;
 use super::protection::Protection;
 use crate::config::Config;
 use crate::metrics::Registry;
@@ -18,8 +20,6 @@ use crate::peers::Peers;
 use crate::raft::Consensus;
 use crate::runtime::clock::Clock;
 use crate::runtime::simulation;
-use crate::scrape::FactMetrics;
-use crate::scrape::cached::{Cached, Responses};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of outages of each other member whose times are kept.
@@ -58,12 +58,7 @@ struct Link {
 }
 
 impl Observer {
-    pub(in crate::scrape) fn new(
-        node: &Node,
-        config: &Config,
-        registry: Arc<Registry>,
-        metrics: FactMetrics,
-    ) -> Observer {
+    pub fn new(node: &Node, config: &Config, registry: Arc<Registry>, metrics: FactMetrics) -> Observer {
         let members = node.members.clone();
         let peers = node.peers.clone();
         let probes =

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize, Serializer};
 use tenure_proto::mvccpb::KeyValue;
 
 use super::path::{NODES, Path};
-use crate::Failure;
+use tenure_recipes::Failure;
 
 /// The start of a directory's record. That of a file sorts before it.
 pub(super) const DIRECTORY_RECORD: &str = r#"{"dir":true"#;

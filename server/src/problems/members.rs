@@ -7,20 +7,20 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use tenure_grpc::internal::facts_client::FactsClient;
 use tenure_grpc::internal::facts_server;
+use tenure_problems::clocks::{self, Reading};
+use tenure_problems::members::{self, Member};
+use tenure_problems::{Code, Problem, Refusals};
 use tenure_proto::etcdserverpb::AlarmType;
 use tenure_proto::internal::{FactsRequest, MemberFacts, Observation, RefusedCandidate};
 use tenure_proto::tenure::v1::ProblemLimits;
-use tenure_recipes::problems::clocks::{self, Reading};
-use tenure_recipes::problems::members::{self, Member};
-use tenure_recipes::problems::{Code, Problem, Refusals};
 use tonic::{Request, Response, Status};
 
+use super::cached::Cached;
 use super::observer::Observer;
 use super::unmet;
 use crate::node::{Members, Node, View};
 use crate::peers::{Lane, Peers};
 use crate::runtime::clock::Clock;
-use crate::scrape::cached::Cached;
 
 /// Time that another member has for its facts. It waits half as long for its own probe.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use tenure_problems::{Code, Problem};
 use tenure_recipes::Root;
-use tenure_recipes::problems::{Code, Problem};
 use tenure_state::{Interval, prefix_end};
 
 use crate::config::{Config, Names};

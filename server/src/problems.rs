@@ -2,26 +2,27 @@
 //! them, and counts everything else that the metrics report about keys. It runs on request, and all
 //! requests share the result until the pace allows another.
 
+mod cached;
+mod facts;
+mod jobs;
 mod members;
 mod observer;
 mod protection;
+mod scan;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
 use tenure_grpc::internal::facts_server::FactsServer;
+use tenure_problems::census::Census;
+use tenure_problems::{Code, Examination, Kind, Problem, Severity};
 use tenure_proto::internal::RefusedCandidate;
 use tenure_proto::tenure::v1::ProblemLimits;
 use tenure_recipes::Root;
-use tenure_recipes::census::Census;
-use tenure_recipes::problems::{Code, Examination, Kind, Problem, Severity};
 use tenure_state::Interval;
 use tokio::sync::Mutex;
 
-use super::FactMetrics;
-use super::jobs::{self, JobMetrics, Jobs};
-use super::scan::{self, Pace};
 use crate::config::Config;
 use crate::metrics::Registry;
 use crate::node::{Node, View};
@@ -29,8 +30,12 @@ use crate::raft::Consensus;
 use crate::runtime::clock::Clock;
 use crate::runtime::simulation;
 use crate::transport::ServiceEntry;
+use facts::FactMetrics;
+pub use facts::{CertificateMetrics, HAS_LEADER};
+use jobs::{JobMetrics, Jobs};
 use members::{Findings, MemberChecks};
 use observer::Observer;
+use scan::Pace;
 
 /// Number of problems that are kept from a scan.
 const PROBLEMS_MAX: usize = 10_000;
@@ -45,16 +50,16 @@ pub struct Problems {
     consensus: Consensus,
     members: Arc<MemberChecks>,
     cluster_id: u64,
-    job_names_max: usize,
+    jobs: JobMetrics,
     /// Locked during a scan.
     pace: Arc<Mutex<Pace>>,
     latest: parking_lot::Mutex<Arc<Scan>>,
 }
 
 #[derive(Default)]
-pub(super) struct Scan {
-    pub census: Census,
-    pub jobs: Jobs,
+struct Scan {
+    census: Census,
+    jobs: Jobs,
     problems: Vec<Problem>,
     incomplete: Vec<String>,
     unix_ms: u64,
@@ -63,26 +68,27 @@ pub(super) struct Scan {
 /// All problems, whoever may read them.
 pub struct Report {
     of_members: Vec<Problem>,
-    pub(super) scan: Arc<Scan>,
+    scan: Arc<Scan>,
     /// Reasons why problems may be missing.
     pub incomplete: Vec<String>,
     pub is_own_check_complete: bool,
 }
 
 impl Problems {
-    pub(super) fn new(
+    pub fn new(
         node: &Node,
         config: &Config,
         registry: Arc<Registry>,
-        metrics: FactMetrics,
+        certificates: CertificateMetrics,
     ) -> Problems {
+        let metrics = FactMetrics::new(node, config, &registry, certificates);
         Problems {
             view: node.view.clone(),
             clock: node.clock.clone(),
             consensus: node.consensus.clone(),
             members: Arc::new(MemberChecks::new(node, Observer::new(node, config, registry, metrics))),
             cluster_id: node.peers.cluster().0,
-            job_names_max: config.job_metrics.metrics_max_jobs,
+            jobs: JobMetrics::new(node, config),
             pace: Arc::default(),
             latest: parking_lot::Mutex::default(),
         }
@@ -94,7 +100,7 @@ impl Problems {
     }
 
     /// Observes this member and its links. Never returns.
-    pub(super) async fn sample(&self) {
+    pub async fn sample(&self) {
         self.members.observer.clone().sample().await;
     }
 
@@ -161,6 +167,11 @@ impl Problems {
         Some(Report { of_members: problems, scan, incomplete, is_own_check_complete })
     }
 
+    /// Renders the metrics of jobs and of problems.
+    pub fn render(&self, report: &Report) -> String {
+        self.jobs.render(&report.scan.jobs) + &report.render(&self.jobs)
+    }
+
     fn scan(&self, refused_candidates: Vec<RefusedCandidate>, clock_correction_ms: i64) -> Scan {
         let view = &self.view;
         let unix_ms = self.clock.unix_ms();
@@ -182,7 +193,7 @@ impl Problems {
         let mut jobs = Jobs::default();
         let has_all_jobs = jobs::visit(view, |name, run, is_interrupted| {
             examination.add_job(name, run, is_interrupted);
-            jobs.add(name, run, is_interrupted, corrected_unix_ms, self.job_names_max);
+            jobs.add(name, run, is_interrupted, corrected_unix_ms, self.jobs.names_max);
         });
 
         let census = examination.census();
@@ -212,12 +223,16 @@ impl Report {
         problems
     }
 
+    pub fn census(&self) -> &Census {
+        &self.scan.census
+    }
+
     pub fn checked_unix_ms(&self) -> u64 {
         self.scan.unix_ms
     }
 
     /// Renders the metrics with a registry of their own, so that a series ends with its problem.
-    pub(super) fn render(&self, jobs: &JobMetrics) -> String {
+    fn render(&self, jobs: &JobMetrics) -> String {
         let registry = Registry::default();
         let incomplete = ("tenure_problems_incomplete", "1 if this member could not check for all problems.");
         registry.gauge(incomplete, &[]).set(f64::from(!self.incomplete.is_empty()));

@@ -1,6 +1,7 @@
 //! Decides what needs an operator's attention. The API, the metrics, the command line and the console
 //! only show these problems. What was stopped on purpose is not one.
 
+pub mod census;
 pub mod clocks;
 mod codes;
 mod elections;
@@ -17,17 +18,19 @@ use prost::Message;
 use tenure_proto::internal::RefusedCandidate;
 use tenure_proto::tenure::v1;
 
-use crate::census::{Census, CensusBuilder};
-use crate::job::{Record, RunState};
-use crate::key::Root;
-use crate::layout::{ElectionKey, InstanceKey, InternalKey, LockKey, RegistryKey, ServiceKey, Timer};
-use crate::registry::{DEPARTURES_MAX, FAILURES_KEPT};
+use census::{Census, CensusBuilder};
 pub use codes::{Code, Kind, Severity};
 use elections::Elections;
 pub use forecast::Forecast;
 use locks::Locks;
 pub use refusals::Refusals;
 use services::Services;
+use tenure_recipes::job::{Record, RunState};
+use tenure_recipes::key::Root;
+use tenure_recipes::layout::{
+    ElectionKey, InstanceKey, InternalKey, LockKey, RegistryKey, ServiceKey, Timer,
+};
+use tenure_recipes::registry::{DEPARTURES_MAX, FAILURES_KEPT};
 
 /// Time after which waiting for a lock, or starting, has taken too long.
 const PATIENCE_MS: i64 = 600_000;
@@ -169,7 +172,7 @@ impl Examination {
         }
     }
 
-    /// Sets the [`cluster_id`](crate::Primitives::cluster_id) of the store.
+    /// Sets the [`cluster_id`](tenure_recipes::Primitives::cluster_id) of the store.
     pub fn in_cluster(mut self, cluster_id: u64) -> Examination {
         self.elections.cluster_id = cluster_id;
         self

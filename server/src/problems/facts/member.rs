@@ -42,13 +42,8 @@ pub struct MemberMetrics {
 }
 
 impl MemberMetrics {
-    pub fn new(
-        node: &Node,
-        (cluster, member): (ClusterId, MemberId),
-        started_unix_ms: u64,
-        registry: &Registry,
-    ) -> MemberMetrics {
-        register_info_metrics(cluster, member, registry);
+    pub fn new(node: &Node, registry: &Registry) -> MemberMetrics {
+        register_info_metrics(node.peers.cluster(), node.peers.local_id(), registry);
 
         let gauge = |name, help| registry.gauge((name, help), &[]);
         gauge("tenure_feature_level_supported", "Highest feature level that this binary supports.")
@@ -66,7 +61,7 @@ impl MemberMetrics {
             leases: node.leases.clone(),
             levels: node.levels.clone(),
             meters: node.meters.clone(),
-            started_unix_ms,
+            started_unix_ms: node.clock.unix_ms().saturating_sub(node.clock.now_ms()),
             feature_level: gauge("tenure_feature_level", "Feature level of the cluster."),
             lease_time_known: gauge(
                 "tenure_lease_time_known",

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tenure_proto::tenure::v1::{Health, HostDrain, InstanceRecord, Protection, ServiceLosses, ServicePolicy};
 
 use super::{Code, PATIENCE_MS, Problem};
-use crate::registry::{HostIndex, host_names, is_starting};
+use tenure_recipes::registry::{HostIndex, host_names, is_starting};
 
 /// Number of services that the problem of a host names.
 const NAMES_MAX: usize = 5;

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use prost::Message;
 use tenure_proto::tenure::v1::{Health, InstanceRecord};
 
-use crate::key::Root;
-use crate::layout::{ElectionKey, InstanceKey, InternalKey, LockKey, RegistryKey, ServiceKey};
+use tenure_recipes::key::Root;
+use tenure_recipes::layout::{ElectionKey, InstanceKey, InternalKey, LockKey, RegistryKey, ServiceKey};
 
 /// All counts at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -255,7 +255,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
-    use crate::lock::keys::{Keys, ORIGINAL, Owner, hexadecimal};
+    use tenure_recipes::lock::keys::{Keys, ORIGINAL, Owner, hexadecimal};
 
     fn census_of(keys: &[(Vec<u8>, Bytes)]) -> Census {
         let mut keys = keys.to_vec();
