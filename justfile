@@ -100,12 +100,6 @@ bench etcd="etcd" *flags:
     target/release/tenure-bench compare --a '{{ etcd }}' --b target/release/tenured --rounds 5 --duration 1500ms \
         {{ flags }}
 
-# Uses three members for an hour, and fails if their costs keep rising; see bench/README.md.
-age *flags:
-    cargo build --release --workspace --bin tenured --bin tenure --bin tenure-bench
-    target/release/tenure-bench age --server target/release/tenured \
-        --cli target/release/tenure --dir target {{ flags }}
-
 # Compares locks with etcd, ZooKeeper and Redis through their Go libraries: throughput, distance and hangs; see bench/README.md.
 bench-locks *flags:
     cargo build --release --bin tenured

@@ -58,14 +58,7 @@ impl Bystander {
 
         let dir = self.dir.clone().unwrap_or_else(std::env::temp_dir);
         warn_if_tmpfs(&dir);
-        let options = ClusterOptions {
-            members: 1,
-            dir,
-            ready_timeout: READY_TIMEOUT,
-            tls: None,
-            serves_dns: false,
-            stop,
-        };
+        let options = ClusterOptions { members: 1, dir, ready_timeout: READY_TIMEOUT, tls: None, stop };
 
         let mut comparison = self.sides.comparison();
         let problem = tokio::select! {

@@ -37,34 +37,31 @@ pub(crate) struct ClusterOptions {
     pub(crate) ready_timeout: Duration,
     /// Settings for servers with TLS.
     pub(crate) tls: Option<Arc<ClientConfig>>,
-    pub(crate) serves_dns: bool,
     pub(crate) stop: Stop,
 }
 
 /// Running members. Dropping them kills them and removes their data.
 pub(crate) struct Cluster {
-    // Declared before `scratch`, because processes must have ended before their directory is
+    // Declared before `_scratch`, because processes must have ended before their directory is
     // removed.
     members: Vec<Member>,
     options: ClusterOptions,
-    scratch: ScratchDir,
+    _scratch: ScratchDir,
 }
 
 struct Member {
     process: Process,
-    config: MemberConfig,
     command: Command,
     endpoint: Endpoint,
     log: PathBuf,
 }
 
 /// The name, directory and addresses of one member.
-pub(crate) struct MemberConfig {
+struct MemberConfig {
     name: String,
-    pub(crate) dir: String,
+    dir: String,
     client: String,
     peer: String,
-    pub(crate) dns: String,
     /// All members as `name=peer,name=peer`.
     cluster: String,
 }
@@ -109,14 +106,13 @@ impl Cluster {
 
         for config in member_configs(options.members, &scratch.path, client_scheme)? {
             let endpoint = config.client.parse::<Endpoint>().map_err(Failure::setup)?.with_access(&access);
-            let dns_flag = options.serves_dns.then(|| format!("--listen-dns={}", config.dns));
-            let command = server.with_arguments(config.flags().into_iter().chain(dns_flag));
+            let command = server.with_arguments(config.flags());
             let log = scratch.path.join(format!("{}.log", config.name));
             let process = Process::start(&command, &log)?;
-            members.push(Member { process, config, command, endpoint, log });
+            members.push(Member { process, command, endpoint, log });
         }
 
-        let mut cluster = Self { members, options: options.clone(), scratch };
+        let mut cluster = Self { members, options: options.clone(), _scratch: scratch };
         cluster.wait_until_ready().await?;
         warn_if_unoptimised(&cluster.members[0]).await;
         Ok(cluster)
@@ -124,15 +120,6 @@ impl Cluster {
 
     pub(crate) fn endpoints(&self) -> Vec<Endpoint> {
         self.members.iter().map(|member| member.endpoint.clone()).collect()
-    }
-
-    pub(crate) fn config(&self, number: usize) -> &MemberConfig {
-        &self.members[number].config
-    }
-
-    /// Returns the directory with the members' data and logs.
-    pub(crate) fn dir(&self) -> &Path {
-        &self.scratch.path
     }
 
     /// Enables authentication, and makes new connections log in as a user with access to all keys.
@@ -242,13 +229,12 @@ async fn warn_if_unoptimised(member: &Member) {
 
 /// Chooses ports, names and directories for `count` members. Peer URLs never use TLS.
 fn member_configs(count: usize, scratch: &Path, client_scheme: &str) -> Result<Vec<MemberConfig>, Failure> {
-    let ports = free_ports(count * 3)
+    let ports = free_ports(count * 2)
         .map_err(|error| Failure::setup(format!("cannot find free ports on 127.0.0.1: {error}")))?;
 
     let peer_url = |port: &u16| format!("http://127.0.0.1:{port}");
     let name = |number| if count == 1 { "default".to_owned() } else { format!("m{number}") };
-    let (client_ports, other_ports) = ports.split_at(count);
-    let (peer_ports, dns_ports) = other_ports.split_at(count);
+    let (client_ports, peer_ports) = ports.split_at(count);
     let peers =
         peer_ports.iter().enumerate().map(|(number, port)| format!("{}={}", name(number), peer_url(port)));
     let initial_cluster = peers.collect::<Vec<_>>().join(",");
@@ -257,7 +243,6 @@ fn member_configs(count: usize, scratch: &Path, client_scheme: &str) -> Result<V
         dir: scratch.join(name(number)).to_string_lossy().into_owned(),
         client: format!("{client_scheme}://127.0.0.1:{}", client_ports[number]),
         peer: peer_url(&peer_ports[number]),
-        dns: format!("127.0.0.1:{}", dns_ports[number]),
         name: name(number),
         cluster: initial_cluster.clone(),
     };

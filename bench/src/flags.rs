@@ -6,7 +6,6 @@ use std::time::Duration;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 
 use crate::access::{Access, TlsFlags};
-use crate::age::Age;
 use crate::bystander::Bystander;
 use crate::compare::Compare;
 use crate::data::DataFlags;
@@ -33,7 +32,6 @@ Examples:
   tenure-bench lock --names 1 --clients 16
   tenure-bench lock --names 1 --readers --clients 2000
   tenure-bench bystander --a etcd --b tenured --jobs pages,delete-prefix
-  tenure-bench age --server tenured --dir /var/tmp
   tenure-bench compare --help";
 
 /// Generates load on an etcd v3 endpoint and reports throughput, latency, and server CPU and memory.
@@ -47,8 +45,6 @@ pub(crate) enum Command {
     Compare(Box<Compare>),
     /// Start one or two servers and measure how heavy jobs affect other clients
     Bystander(Box<Bystander>),
-    /// Start three members, use them for an hour, and fail if their costs keep rising
-    Age(Box<Age>),
 }
 
 /// Returns the commands with all their flags.

@@ -23,7 +23,7 @@ const KEYS: u64 = 1024;
 const VALUE_BYTES: u64 = 8 << 10;
 pub(crate) const BATCH_BYTES: u64 = 512 << 10;
 /// Prefix of keys that are written once. They keep a server from just dropping its oldest files.
-pub(crate) const LONG_LIVED_PREFIX: &str = "age/long-lived/";
+const LONG_LIVED_PREFIX: &str = "age/long-lived/";
 const LONG_LIVED_EVERY_BYTES: u64 = 16 << 20;
 /// Number of compactions while the history is replaced once.
 const COMPACTIONS: u64 = 10;

@@ -12,7 +12,7 @@
 //! outcome       results of one workload              catch_up     a follower misses many writes and returns
 //! bystander/    heavy jobs and other clients         cluster      the servers of one side
 //! sides         flags for servers A and B            status       leader, and end of the log
-//! age/          costs of an old cluster              command      a server's command line
+//!                                                    command      a server's command line
 //! history       writes and compacts history          child        child processes, and their guaranteed end
 //! report table  output formats                       access       TLS and the login
 //!                                                    users        authentication of the servers of a comparison
@@ -22,7 +22,6 @@
 //! Exit codes: 0 measured; 1 errors, no operations, or a broken guarantee; 2 could not be run.
 
 mod access;
-mod age;
 mod bystander;
 mod catch_up;
 mod child;
@@ -99,7 +98,6 @@ async fn run_command(matches: &ArgMatches) -> Result<Option<String>, Failure> {
         }
         Command::Compare(command) => command.run(stop).await.map(|result| command.sides.print(result)),
         Command::Bystander(command) => command.run(stop).await.map(|result| command.sides.print(result)),
-        Command::Age(command) => command.run(stop).await,
     }
 }
 

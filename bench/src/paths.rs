@@ -8,5 +8,4 @@ pub(crate) const COMPACT: &str = "/etcdserverpb.KV/Compact";
 pub(crate) const LEASE_GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
 pub(crate) const LEASE_REVOKE: &str = "/etcdserverpb.Lease/LeaseRevoke";
 pub(crate) const LEASE_KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
-pub(crate) const LEASE_LEASES: &str = "/etcdserverpb.Lease/LeaseLeases";
 pub(crate) const WATCH: &str = "/etcdserverpb.Watch/Watch";

@@ -111,7 +111,6 @@ impl Plan {
             dir: self.dir(),
             ready_timeout: READY_TIMEOUT,
             tls,
-            serves_dns: false,
             stop: stop.clone(),
         }
     }

@@ -1,35 +1,8 @@
-//! Runs the command `age` and an aged comparison briefly against `tenured`.
+//! Runs an aged comparison briefly against `tenured`.
 
 use tenure_harness::Launch;
 
 use crate::{bench, parse_output, values};
-
-#[tokio::test]
-#[ignore = "takes too long for the default run"]
-async fn every_activity_works_through_restarts_and_a_young_cluster_is_not_level() {
-    let server = Launch::program_under_test();
-    let mut command = bench(
-        "age --duration 30s --write 4MiB --history 1MiB --disturb-every 6s --sample-every 1s --renewal-limit 1m",
-        "",
-    );
-    command.args(["--server", &format!("'{}'", server.display())]);
-    let output = command.arg("--cli").arg(server.with_file_name("tenure")).output().await.unwrap();
-    let report = String::from_utf8(output.stdout.clone()).unwrap();
-    let (code, _, stderr) = parse_output(output);
-
-    // Only successes are checked, because a busy machine causes timeouts.
-    let rows = report.lines().skip_while(|line| !line.starts_with("activity")).skip(1);
-    let rounds = rows.map_while(|row| row.split_whitespace().nth(1));
-    assert_eq!(rounds.filter(|count| *count != "0").count(), 21, "{report}{stderr}");
-    assert!(
-        report.contains("jobs/nightly is still held") && stderr.contains("restarted in"),
-        "{report}{stderr}"
-    );
-
-    // At most three restarts cannot show a trend.
-    assert_eq!(code, 1, "{stderr}");
-    assert!(stderr.contains("restart ms: too few samples"), "{stderr}");
-}
 
 #[tokio::test]
 #[ignore = "takes too long for the default run"]

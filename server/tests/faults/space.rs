@@ -1,5 +1,5 @@
 //! Disk use follows the data: while history is compacted, on a nearly full disk, and beside a
-//! follower whose disk hangs. `just age` is the long form.
+//! follower whose disk hangs.
 
 use std::path::Path;
 use std::time::Duration;
