@@ -13,11 +13,17 @@
   <description>Locks, elections, a service registry and keys of a Tenure cluster</description>
 
   <dependencies>
-    <!-- Relocated into the jar, and optional so that applications do not inherit it. -->
+    <!-- These two are relocated into the jar, and optional so that applications do not inherit them. -->
     <dependency>
       <groupId>com.google.code.gson</groupId>
       <artifactId>gson</artifactId>
       <version>2.15.0</version>
+      <optional>true</optional>
+    </dependency>
+    <dependency>
+      <groupId>org.apache.httpcomponents.core5</groupId>
+      <artifactId>httpcore5</artifactId>
+      <version>5.4.4</version>
       <optional>true</optional>
     </dependency>
     <!-- Only TenureExtension needs it. -->
@@ -52,14 +58,26 @@
             </goals>
             <configuration>
               <createDependencyReducedPom>false</createDependencyReducedPom>
+              <minimizeJar>true</minimizeJar>
               <artifactSet>
                 <includes>
                   <include>com.google.code.gson:gson</include>
+                  <include>org.apache.httpcomponents.core5:httpcore5</include>
                 </includes>
               </artifactSet>
               <filters>
                 <filter>
                   <artifact>com.google.code.gson:gson</artifact>
+                  <!-- Gson loads classes by reflection, so it is not minimized. -->
+                  <includes>
+                    <include>**</include>
+                  </includes>
+                  <excludes>
+                    <exclude>META-INF/**</exclude>
+                  </excludes>
+                </filter>
+                <filter>
+                  <artifact>org.apache.httpcomponents.core5:httpcore5</artifact>
                   <excludes>
                     <exclude>META-INF/**</exclude>
                   </excludes>
@@ -69,6 +87,10 @@
                 <relocation>
                   <pattern>com.google.gson</pattern>
                   <shadedPattern>org.example.tenure.internal.gson</shadedPattern>
+                </relocation>
+                <relocation>
+                  <pattern>org.apache.hc.core5</pattern>
+                  <shadedPattern>org.example.tenure.internal.httpcore</shadedPattern>
                 </relocation>
               </relocations>
             </configuration>

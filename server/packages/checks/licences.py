@@ -18,6 +18,8 @@ from pathlib import Path, PurePosixPath
 ROOT = Path(__file__).resolve().parents[3]
 LICENCE = (ROOT / "LICENSE").read_bytes()
 NOTICES = (ROOT / "server/packages/NOTICES.txt").read_bytes()
+#: The libraries in the Java client's jar, by their folders.
+RELOCATED = {"gson": "Gson", "httpcore": "Apache HttpCore"}
 RELATIVE_LINK = re.compile(rb"\]\((?![a-z]+:|#)[^)\s]+\)")
 
 
@@ -50,10 +52,10 @@ def faults_of(package: Path) -> Iterator[str]:
         yield "has no licence"
     if any(content.startswith(b"\x7fELF") for content in contents) and NOTICES not in contents:
         yield "has binaries, but not their notices"
-    if any("gson" in path.parts for path, _ in files) and not any(
-        b"copy of Gson" in text for text in contents
-    ):
-        yield "has Gson, but not its notice"
+    for folder, library in RELOCATED.items():
+        has_notice = any(f"copy of {library}".encode() in text for text in contents)
+        if any(folder in path.parts for path, _ in files) and not has_notice:
+            yield f"has {library}, but not its notice"
     for path, content in files:
         if path.name in ("README.md", "METADATA", "PKG-INFO") and (link := RELATIVE_LINK.search(content)):
             yield f"has the relative link {link[0].decode()} in {path}"

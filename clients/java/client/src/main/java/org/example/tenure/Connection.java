@@ -1,11 +1,9 @@
 package org.example.tenure;
 
-import java.io.BufferedInputStream;
 import java.io.IOException;
-import java.io.InputStream;
-import java.io.OutputStream;
 import java.net.InetAddress;
 import java.net.InetSocketAddress;
+import java.net.ProtocolException;
 import java.net.Proxy;
 import java.net.Socket;
 import java.net.SocketException;
@@ -17,17 +15,37 @@ import javax.net.ssl.SSLContext;
 import javax.net.ssl.SSLException;
 import javax.net.ssl.SSLParameters;
 import javax.net.ssl.SSLSocket;
+import org.apache.hc.core5.http.ClassicHttpRequest;
+import org.apache.hc.core5.http.ClassicHttpResponse;
+import org.apache.hc.core5.http.HttpException;
+import org.apache.hc.core5.http.HttpStatus;
+import org.apache.hc.core5.http.config.Http1Config;
+import org.apache.hc.core5.http.impl.io.DefaultBHttpClientConnection;
+import org.apache.hc.core5.http.impl.io.DefaultHttpResponseParserFactory;
 
 /**
  * A blocking HTTP/1.1 connection. One thread uses it at a time, and any thread may close it.
  *
- * <p>The HttpClient of Java 17 cannot keep the connection contract: it cannot connect to a chosen
- * address of a name, or close its idle connections.
+ * <p>Apache HttpCore writes and parses the messages. Its request executor is not used, because it
+ * closes the connection when a write fails, and so loses a TLS alert or the refusal of a large
+ * body. The HttpClient of Java 17 cannot connect to a chosen address of a name.
  */
 final class Connection {
+  private static final Http1Config LIMITS =
+      Http1Config.custom()
+          .setBufferSize(8 << 10)
+          .setMaxLineLength(16 << 10)
+          .setMaxHeaderCount(200)
+          .build();
+
   private final Socket socket = new Socket(Proxy.NO_PROXY);
-  private InputStream input = InputStream.nullInputStream();
-  private OutputStream output = OutputStream.nullOutputStream();
+  private final DefaultBHttpClientConnection http =
+      new DefaultBHttpClientConnection(
+          LIMITS, null, null, null, null, null, new DefaultHttpResponseParserFactory(LIMITS));
+
+  /** The socket, or the TLS layer on it. */
+  private Socket stream = socket;
+
   private boolean hasResponded;
   private double usedAt;
 
@@ -39,23 +57,37 @@ final class Connection {
     socket.setTcpNoDelay(true);
     socket.connect(new InetSocketAddress(address, endpoint.port()));
 
-    Socket stream = endpoint.isTls() ? handshake(endpoint, tls.get()) : socket;
-    input = new BufferedInputStream(stream.getInputStream());
-    output = stream.getOutputStream();
+    stream = endpoint.isTls() ? handshake(endpoint, tls.get()) : socket;
+    http.bind(stream);
   }
 
-  Response send(byte[] request) throws IOException {
+  Response send(ClassicHttpRequest request) throws IOException {
     try {
-      output.write(request);
+      write(request);
+      ClassicHttpResponse response = http.receiveResponseHeader();
+      while (response.getCode() < HttpStatus.SC_SUCCESS) {
+        response = http.receiveResponseHeader();
+      }
+      http.receiveResponseEntity(response);
+
+      hasResponded = true;
+      usedAt = Clock.now();
+      return new Response(response);
+    } catch (HttpException | IllegalArgumentException e) {
+      // The parser throws the latter for the status 000.
+      throw new ProtocolException("the response is not HTTP/1.1; check that this is a client port");
+    }
+  }
+
+  private void write(ClassicHttpRequest request) throws HttpException, IOException {
+    try {
+      http.sendRequestHeader(request);
+      http.sendRequestEntity(request);
+      http.flush();
     } catch (SocketException e) {
       // The reason may be waiting to be read: a TLS alert, or the refusal of a large body.
       Log.debug("cannot send the whole request: " + e);
     }
-
-    Response response = new Response(input);
-    hasResponded = true;
-    usedAt = Clock.now();
-    return response;
   }
 
   /**
@@ -66,8 +98,7 @@ final class Connection {
     if (hasResponded || socket.isClosed() || !(error instanceof SSLException)) {
       return false;
     }
-    boolean isEstablished = input instanceof BufferedInputStream;
-    return isEstablished
+    return http.isOpen()
         ? String.valueOf(error.getMessage()).contains("fatal alert")
         : !(error.getCause() instanceof IOException)
             && !String.valueOf(error.getMessage()).contains("terminated the handshake");
@@ -77,12 +108,15 @@ final class Connection {
     return Clock.now() - usedAt;
   }
 
-  /** Returns whether the peer has left an idle connection open. Takes a millisecond. */
+  /**
+   * Returns whether the peer has left an idle connection open. Takes a millisecond. HttpCore's
+   * {@code isStale} would accept a connection on which a proxy has sent its last response, a 408.
+   */
   boolean isStillOpen() {
     try {
       socket.setSoTimeout(1);
       try {
-        input.read();
+        stream.getInputStream().read();
         return false;
       } catch (SocketTimeoutException e) {
         socket.setSoTimeout(0);

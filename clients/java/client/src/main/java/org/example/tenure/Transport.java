@@ -1,16 +1,17 @@
 package org.example.tenure;
 
-import static java.nio.charset.StandardCharsets.ISO_8859_1;
 import static java.nio.charset.StandardCharsets.UTF_8;
 
 import java.io.IOException;
-import java.util.Arrays;
 import java.util.HashMap;
 import java.util.Map;
 import java.util.Objects;
 import java.util.concurrent.CompletableFuture;
 import java.util.function.Supplier;
 import javax.net.ssl.SSLContext;
+import org.apache.hc.core5.http.ClassicHttpRequest;
+import org.apache.hc.core5.http.io.entity.ByteArrayEntity;
+import org.apache.hc.core5.http.message.BasicClassicHttpRequest;
 import org.jspecify.annotations.Nullable;
 
 /** Makes one attempt at one member, on the caller's thread. Every failure is a {@link Fault}. */
@@ -176,27 +177,26 @@ final class Transport {
     }
   }
 
-  private static byte[] encode(Member member, Timeline timeline, Call call, String token) {
+  private static ClassicHttpRequest encode(
+      Member member, Timeline timeline, Call call, String token) {
     byte[] body = call.body.getBytes(UTF_8);
-    var head = new StringBuilder(256);
-    head.append("POST ").append(call.path).append(" HTTP/1.1\r\nHost: ").append(member.endpoint);
-    head.append("\r\nContent-Type: application/json\r\nContent-Length: ").append(body.length);
+    var request = new BasicClassicHttpRequest("POST", null, null, call.path);
+    request.setEntity(new ByteArrayEntity(body, null));
+    request.addHeader("Host", member.endpoint);
+    request.addHeader("Content-Type", "application/json");
+    request.addHeader("Content-Length", body.length);
     // An older member lacks the newest fields.
-    head.append("\r\nPrefer: handling=lenient");
+    request.addHeader("Prefer", "handling=lenient");
+
     if (timeline.id != 0) {
-      head.append("\r\nGrpc-Metadata-Tenure-Cluster-Id: ").append(Long.toHexString(timeline.id));
+      request.addHeader("Grpc-Metadata-Tenure-Cluster-Id", Long.toHexString(timeline.id));
     }
     if (!token.isEmpty()) {
-      head.append("\r\nAuthorization: ").append(token);
+      request.addHeader("Authorization", token);
     }
     if (call.listener != null) {
-      head.append("\r\nGrpc-Metadata-Hasleader: true");
+      request.addHeader("Grpc-Metadata-Hasleader", "true");
     }
-    head.append("\r\n\r\n");
-
-    byte[] request =
-        Arrays.copyOf(head.toString().getBytes(ISO_8859_1), head.length() + body.length);
-    System.arraycopy(body, 0, request, head.length(), body.length);
     return request;
   }
 
@@ -221,7 +221,7 @@ final class Transport {
       throw fault;
     }
     if (Fault.codeOf(error) > 0) {
-      throw Fault.ofError(error, response.headers);
+      throw Fault.ofError(error, response.headers());
     }
 
     // Once the cluster has been reached, a proxy's page means an outage.

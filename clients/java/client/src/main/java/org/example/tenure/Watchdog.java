@@ -8,6 +8,9 @@ import java.util.concurrent.atomic.AtomicBoolean;
 /**
  * Closes connections whose limit is reached. This bounds connecting, handshakes and writes as well
  * as reads, and a call that ends in time wakes no other thread.
+ *
+ * <p>HttpCore has only the timeouts of a blocking socket. They do not end a write, and know neither
+ * a cancellation nor a pause of this process.
  */
 final class Watchdog {
   private static final double TICK = 0.05;

@@ -114,7 +114,7 @@ final class TransportTest {
   }
 
   @ParameterizedTest
-  @ValueSource(strings = {"SSH-2.0-OpenSSH\r\n", "HTTP/2.0 200\r\n\r\n"})
+  @ValueSource(strings = {"SSH-2.0-OpenSSH\r\n", "HTTP/2.0 200\r\n\r\n", "HTTP/1.1 000 \r\n\r\n"})
   void otherProtocolIsReportedAsAWrongPort(String response) throws Exception {
     Future<Json> attempt = start(call());
     Socket peer = accept();
