@@ -31,10 +31,10 @@ const WAIT_FOR_COPY: &str =
 /// The limits, unless a request has its own.
 pub const LIMITS: ProblemLimits = ProblemLimits {
     max_lag: 5_000,
-    max_fsync_s: 0.1,
+    max_fsync_us: 100_000,
     min_disk_space: 10 << 30,
-    max_backup_age_s: 26.0 * 3_600.0,
-    min_validity_s: 720.0 * 3_600.0,
+    max_backup_age_s: 26 * 3_600,
+    min_validity_s: 720 * 3_600,
 };
 
 /// A listed member, and what is known about it.
@@ -83,7 +83,7 @@ pub fn examine(
     problems.extend(low_space(members));
     problems.extend(even_voters(members));
     problems.extend(mixed_versions(members));
-    problems.extend(old_backup(members, limits.max_backup_age_s, now_s));
+    problems.extend(old_backup(members, limits.max_backup_age_s as f64, now_s));
     problems.extend(stale_initial_cluster(members));
 
     let applied_max = members.iter().filter_map(|member| member.applied).max().unwrap_or(0);
@@ -92,10 +92,10 @@ pub fn examine(
         problems.extend(member.progress(is_called, applied_max, limits.max_lag));
         problems.extend(member.stale_peer_urls());
         problems.extend(member.foreign_cluster());
-        problems.extend(member.slow_disk(limits.max_fsync_s));
+        problems.extend(member.slow_disk(limits.max_fsync_us as f64 / 1e6));
         problems.extend(member.full_disks(limits.min_disk_space));
         problems.extend(member.unreclaimed_space());
-        problems.extend(member.expiring_certificates(limits.min_validity_s, now_s));
+        problems.extend(member.expiring_certificates(limits.min_validity_s as f64, now_s));
         problems.extend(member.legacy_login(now_s));
     }
     problems.sort();

@@ -290,6 +290,9 @@ fn doctor_finds_a_member_of_an_earlier_release() {
         _ => &["mixed-versions"],
     };
     expect_findings(&endpoint, &[], expected);
+    let findings =
+        expect_findings(&endpoint, &["--max-lag=1000"], &[expected, &["member-unchecked"]].concat());
+    assert!(findings.contains("m0 is too old to apply the limit for member-lagging"), "{findings}");
 
     cluster.members[0].stop();
     cluster.members[0].launch.program = Launch::program_under_test();

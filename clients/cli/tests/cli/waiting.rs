@@ -23,7 +23,7 @@ const REASON: &str = "waiting for m2 and m3";
 /// The ID of a member that is listed without a name, as all are right after a restore.
 const UNNAMED: u64 = 99;
 
-/// A member that returns its status and its member list, and refuses all other calls.
+/// A member that returns its version, its status and its member list, and refuses all other calls.
 #[derive(Clone)]
 struct Mock {
     status: Arc<dyn Fn() -> StatusResponse + Send + Sync>,
@@ -72,6 +72,7 @@ impl Service<Request<Body>> for Mock {
                 MemberListResponse { header: None, members: self.listed.iter().map(member).collect() }
                     .encode_to_vec()
             }
+            "/version" => Vec::new(),
             _ => return ready(Ok(Status::unavailable(refusal()).into_http())),
         };
 

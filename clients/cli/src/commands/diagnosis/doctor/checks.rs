@@ -42,10 +42,10 @@ impl Thresholds {
     pub fn limits(&self) -> ProblemLimits {
         ProblemLimits {
             max_lag: self.max_lag,
-            max_fsync_s: self.max_fsync.as_secs_f64(),
+            max_fsync_us: self.max_fsync.as_micros().try_into().unwrap_or(u64::MAX),
             min_disk_space: self.min_disk_space,
-            max_backup_age_s: self.max_backup_age.as_secs_f64(),
-            min_validity_s: self.min_validity.as_secs_f64(),
+            max_backup_age_s: self.max_backup_age.as_secs_f64().ceil() as u64,
+            min_validity_s: self.min_validity.as_secs_f64().ceil() as u64,
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Fetches and merges the members' lists of problems, and derives findings from them.
 
+use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
 use futures::future::join_all;
@@ -41,6 +42,11 @@ impl Listed {
     pub async fn collect(endpoints: &Endpoints, cluster: &Cluster, limits: ProblemLimits) -> Listed {
         let mut listed = Listed::default();
         listed.add_members(endpoints, cluster, limits).await;
+
+        // The others do not learn the facts of a member that they call at a stale URL.
+        if listed.problems.iter().any(|problem| problem.code == Code::StalePeerUrls.as_str()) {
+            listed.problems.retain(|problem| problem.code != Code::StaleInitialCluster.as_str());
+        }
         listed.problems.sort_by_key(|problem| problem.severity != "error");
         listed
     }
@@ -82,9 +88,17 @@ impl Listed {
                 self.unchecked.push(unchecked(format!("member {label}: {}", list.incomplete.join("; "))));
             }
 
-            if !list.applies_limits && limits != LIMITS {
-                list.problems.retain(|problem| !has_wider_limit(&problem.code, &limits));
-                list.incomplete.push("its version cannot apply the limits in the options".to_owned());
+            // A member of an earlier version has applied the default limits.
+            for (code, strictness) in strictness(&limits).into_iter().filter(|_| !list.applies_limits) {
+                match strictness {
+                    Ordering::Less => list.problems.retain(|problem| problem.code != code.as_str()),
+                    Ordering::Equal => {}
+                    Ordering::Greater => self.unchecked.push(warning(
+                        "member-unchecked",
+                        format!("member {label} is too old to apply the limit for {}", code.as_str()),
+                        "upgrade it, or use the `tenure` of its version",
+                    )),
+                }
             }
 
             // To a member that is cut off, all others look unreachable, and its member list may be outdated.
@@ -185,18 +199,16 @@ fn obstacles(member: &Member) -> impl Iterator<Item = Problem> {
     named.map(|(code, predicate)| rules::Problem::new(code, &member.name, predicate).to_message())
 }
 
-/// Returns whether `limits` may allow a problem that was found with the default limits.
-fn has_wider_limit(code: &str, limits: &ProblemLimits) -> bool {
-    match Code::parse(code) {
-        Some(Code::MemberLagging) => limits.max_lag > LIMITS.max_lag,
-        Some(Code::SlowDisk) => limits.max_fsync_s > LIMITS.max_fsync_s,
-        Some(Code::LowDiskSpace) => limits.min_disk_space < LIMITS.min_disk_space,
-        Some(Code::OldBackup) => {
-            limits.max_backup_age_s > LIMITS.max_backup_age_s || limits.max_backup_age_s == 0.0
-        }
-        Some(Code::CertificateExpiry) => limits.min_validity_s < LIMITS.min_validity_s,
-        _ => false,
-    }
+/// Returns each problem that has a limit, and whether that is stricter than its default.
+fn strictness(limits: &ProblemLimits) -> [(Code, Ordering); 5] {
+    let backup_age_s = if limits.max_backup_age_s == 0 { u64::MAX } else { limits.max_backup_age_s };
+    [
+        (Code::MemberLagging, LIMITS.max_lag.cmp(&limits.max_lag)),
+        (Code::SlowDisk, LIMITS.max_fsync_us.cmp(&limits.max_fsync_us)),
+        (Code::LowDiskSpace, limits.min_disk_space.cmp(&LIMITS.min_disk_space)),
+        (Code::OldBackup, LIMITS.max_backup_age_s.cmp(&backup_age_s)),
+        (Code::CertificateExpiry, limits.min_validity_s.cmp(&LIMITS.min_validity_s)),
+    ]
 }
 
 fn is_of_member_rules(problem: &Problem) -> bool {
