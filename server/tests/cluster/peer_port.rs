@@ -66,7 +66,8 @@ impl Stranger {
                 &mut proposal,
             );
             let payloads = vec![proposal.into()];
-            sender.unbounded_send(ForwardedProposals { term, payloads, deferrable: Vec::new() }).unwrap();
+            // The member may have ended the stream already.
+            let _ = sender.unbounded_send(ForwardedProposals { term, payloads, deferrable: Vec::new() });
         };
         Ok((put, async move { refusals.message().await.unwrap_err() }))
     }
