@@ -62,6 +62,28 @@ fn doctor_follows_a_cluster_from_healthy_to_no_quorum() {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
+fn learner_does_not_hide_the_loss_of_the_quorum() {
+    let mut cluster = Cluster::start(2);
+    let voters = [0, 1].map(|number| cluster.members[number].endpoint());
+    let learner = cluster.prepare_member(&[0, 1], &[]);
+    let peer_url = cluster.members[learner].launch.peer_url();
+    eventually("the learner is added", TIMEOUT, || {
+        let add = ["member", "add", "l", "--learner", "--peer-urls", &peer_url, "--endpoints", &voters[0]];
+        tenure(&add).status.success().then_some(())
+    });
+    cluster.members[learner].spawn();
+    expect_findings(&voters[0], &[], &["even-voters"]);
+
+    run_ok(&["move-leader", "m0", "--endpoints", &voters.join(",")]);
+    cluster.members[1].kill();
+    eventually("the missing voter is named as the cause", TIMEOUT, || {
+        let report = String::from_utf8(tenure(&["doctor", "--endpoints", &voters[0]]).stdout).unwrap();
+        report.contains("does not serve: 1 of 2 voters respond, but a quorum needs 2").then_some(())
+    });
+}
+
+#[test]
 fn doctor_works_with_a_password_and_without_a_quorum() {
     let mut cluster = Cluster::start(2);
     let endpoint = cluster.members[0].endpoint();

@@ -194,9 +194,12 @@ impl Cluster {
         let mut members = join_all(examinations).await;
         members.sort_by(|a, b| a.name.cmp(&b.name));
 
-        // A leader ID of 0 means that the member knows no leader.
-        let has_leader =
-            members.iter().flat_map(|member| &member.report).any(|report| report.status.leader != 0);
+        // A leader ID of 0 means that the member knows no leader. A learner still follows one that has
+        // lost its quorum, so it counts only if no voter responds.
+        let views = members
+            .iter()
+            .filter_map(|member| Some((!member.is_learner, member.report.as_ref().ok()?.status.leader != 0)));
+        let has_leader = views.max().is_some_and(|(_, has_leader)| has_leader);
         let is_starting = !members.iter().any(Member::is_voter);
         Cluster { cluster_id, members, listed, has_leader, is_starting, ..Cluster::default() }
     }
