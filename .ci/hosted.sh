@@ -18,7 +18,7 @@ case "$*" in
     .ci/run "$2"
     ;;
   release)
-    .ci/fetch/install.sh buildah chromium gcc-aarch64-linux-gnu libc6-dev-arm64-cross python3-venv
+    .ci/fetch/install.sh buildah gcc-aarch64-linux-gnu libc6-dev-arm64-cross python3-venv
     .ci/fetch/java.sh
     rustup component add llvm-tools
     rustup target add aarch64-unknown-linux-gnu
