@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # Runs a job of the workflows in .github, in a fresh Debian 12 with Rust, Go and Node.js.
 #
-#   hosted.sh step NAME    one step of .ci/run, after the build whose binaries it uses
-#   hosted.sh release      makes the release, and checks its packages
+#   hosted.sh step NAME           one step of .ci/run, after the build whose binaries it uses
+#   hosted.sh release             makes the release, and checks its packages
+#   hosted.sh publish ARGUMENT    server/packages/publish, which needs no Go
 set -euo pipefail
 cd "$(dirname "$0")/.."
 source .ci/lib.sh
@@ -18,7 +19,7 @@ case "$*" in
     .ci/run "$2"
     ;;
   release)
-    .ci/fetch/install.sh buildah gcc-aarch64-linux-gnu libc6-dev-arm64-cross python3-venv
+    .ci/fetch/install.sh buildah gcc-aarch64-linux-gnu jq libc6-dev-arm64-cross python3-venv
     .ci/fetch/java.sh
     rustup component add llvm-tools
     rustup target add aarch64-unknown-linux-gnu
@@ -27,5 +28,9 @@ case "$*" in
     server/packages/checks/packages.sh dist
     server/packages/checks/arm64.sh
     ;;
-  *) die "expected 'step NAME' or 'release', got '$*'" ;;
+  "publish "*)
+    .ci/fetch/install.sh buildah gh jq python3-venv
+    server/packages/publish "${@:2}"
+    ;;
+  *) die "expected 'step NAME', 'release' or 'publish ARGUMENT', got '$*'" ;;
 esac

@@ -8,8 +8,6 @@ binaries="${CARGO_TARGET_DIR:-target}/debug"
 # The commit of 0.7.0, against which CI tests upgrades and the interfaces of the libraries.
 latest_release=a467fd66f8024b1ed73c1ceeddb29472f7e6c29e
 
-published_crates=(tenure-proto tenure-grpc tenure-recipes tenure-tls tenure-client)
-
 # The prefix of a command that needs root. Unlike a function, it adds no subshell to a background
 # job, so signals reach the command.
 as_root=()

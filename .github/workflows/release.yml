@@ -1,4 +1,4 @@
-# Makes, checks and uploads a release when its tag is pushed. CONTRIBUTING.md lists the secrets.
+# Makes, checks and uploads a release when its tag is pushed. CONTRIBUTING.md has the owner's steps.
 name: Release
 on:
   push:
@@ -15,31 +15,69 @@ jobs:
         with: {fetch-depth: 0}
       - uses: actions/setup-go@v6
         with: {go-version-file: clients/go/go.mod}
+      # Trusted publishing needs its version of npm, also with the stand-ins.
       - uses: actions/setup-node@v5
-        with: {node-version: 20}
+        with: {node-version: 24}
       - run: .ci/hosted.sh release
       - uses: actions/upload-artifact@v4
         with: {name: dist, path: dist}
 
-  publish:
+  docker:
     needs: build
     runs-on: ubuntu-latest
-    permissions:
-      contents: write
     steps:
       - uses: actions/checkout@v5
       - uses: actions/download-artifact@v5
         with: {name: dist, path: dist}
       - run: server/packages/checks/containers.py
-      - run: server/packages/publish
+
+  registries:
+    needs: build
+    runs-on: ubuntu-latest
+    container: {image: "rust:1.95.0-bookworm", options: --privileged --init}
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/download-artifact@v5
+        with: {name: dist, path: dist}
+      - uses: actions/setup-node@v5
+        with: {node-version: 24}
+      - run: .ci/hosted.sh publish --check
         env:
-          CARGO_REGISTRY_TOKEN: ${{ secrets.CARGO_REGISTRY_TOKEN }}
+          GH_REPO: ${{ github.repository }}
           GH_TOKEN: ${{ github.token }}
           MAVEN_SIGNING_KEY: ${{ secrets.MAVEN_SIGNING_KEY }}
           MAVEN_SIGNING_PASSPHRASE: ${{ secrets.MAVEN_SIGNING_PASSPHRASE }}
           MAVEN_TOKEN: ${{ secrets.MAVEN_TOKEN }}
-          MAVEN_UPLOAD_URL: ${{ secrets.MAVEN_UPLOAD_URL }}
-          NPM_TOKEN: ${{ secrets.NPM_TOKEN }}
-          PYPI_TOKEN: ${{ secrets.PYPI_TOKEN }}
-          REGISTRY_PASSWORD: ${{ secrets.REGISTRY_PASSWORD }}
-          REGISTRY_USER: ${{ secrets.REGISTRY_USER }}
+
+  publish:
+    needs: [docker, registries]
+    runs-on: ubuntu-latest
+    container: {image: "rust:1.95.0-bookworm", options: --privileged --init}
+    # The registries trust only this environment of this file.
+    environment: release
+    permissions:
+      contents: write
+      id-token: write
+      packages: write
+    strategy:
+      fail-fast: false
+      matrix:
+        target: [rust, python, node, java, image, chart, go, files]
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/download-artifact@v5
+        with: {name: dist, path: dist}
+      - if: matrix.target == 'node'
+        uses: actions/setup-node@v5
+        with: {node-version: 24}
+      - if: matrix.target == 'rust'
+        id: crates
+        uses: rust-lang/crates-io-auth-action@v1
+      - run: .ci/hosted.sh publish ${{ matrix.target }}
+        env:
+          CARGO_REGISTRY_TOKEN: ${{ steps.crates.outputs.token }}
+          GH_REPO: ${{ github.repository }}
+          GH_TOKEN: ${{ github.token }}
+          MAVEN_SIGNING_KEY: ${{ matrix.target == 'java' && secrets.MAVEN_SIGNING_KEY || '' }}
+          MAVEN_SIGNING_PASSPHRASE: ${{ matrix.target == 'java' && secrets.MAVEN_SIGNING_PASSPHRASE || '' }}
+          MAVEN_TOKEN: ${{ matrix.target == 'java' && secrets.MAVEN_TOKEN || '' }}

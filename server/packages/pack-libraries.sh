@@ -86,8 +86,9 @@ pack_java() {
 
 # `publish --dry-run` also compiles them.
 pack_rust() {
-  cargo package --quiet --no-verify --manifest-path "$stage/Cargo.toml" --target-dir "$work/rust" \
-    "${published_crates[@]/#/--package=}"
+  cd "$stage"
+  cargo metadata --no-deps --format-version 1 | jq '.packages[] | select(.publish != []) | "--package=" + .name' |
+    xargs cargo package --quiet --no-verify --target-dir "$work/rust"
   cp "$work"/rust/package/*.crate "$dist"
 }
 

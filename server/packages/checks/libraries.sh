@@ -72,8 +72,9 @@ check_go() {
 
 check_rust() {
   local crate patches=
-  for crate in "${published_crates[@]}"; do
-    tar --extract --file="$dist/$crate-$version.crate"
+  for crate in "$dist"/*.crate; do
+    tar --extract --file="$crate"
+    crate="$(basename "$crate" "-$version.crate")"
     patches+="$crate = { path = \"$crate-$version\" }"$'\n'
   done
 

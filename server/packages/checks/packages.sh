@@ -2,7 +2,7 @@
 # Installs the packages as users do: in a fresh Debian, an upgrade from the former version with its
 # data, purge; name lookups with the libraries of another distribution; the image unpacked and run;
 # the chart rendered and checked; the libraries with their
-# examples and their test servers; the licences; and the registries' own checks.
+# examples and their test servers; the licences; and publishing to stand-ins for the registries.
 #
 #   packages.sh          packs debug binaries, which it links statically like those for users
 #   packages.sh FOLDER   packs the static binaries in that folder
@@ -16,7 +16,7 @@ port=23890
 
 say() { echo "packages.sh: $*"; }
 
-.ci/fetch/install.sh buildah debootstrap gnupg rpm systemd umoci
+.ci/fetch/install.sh buildah debootstrap gnupg jq rpm systemd umoci
 .ci/fetch/java.sh
 if [ "${1:-}" != dist ]; then
   programs="${1:-$(server/packages/link-static.sh debug)}"
@@ -132,7 +132,8 @@ say "the libraries"
 server/packages/checks/libraries.sh dist "$version" "$server"
 server/packages/checks/test-servers.py dist
 
-say "the licences, and the registries' checks"
+say "the licences, and publishing"
 server/packages/checks/licences.py dist
 server/packages/publish --dry-run
+server/packages/checks/publishing.sh
 server/packages/checks/rename.sh
