@@ -1,8 +1,9 @@
 //! The subcommands, with one folder per heading of `tenure --help` and one file per subcommand. A
 //! file has the name of its subcommand, except `break_lock.rs` for `break` and `local_cluster.rs`
-//! for `cluster`.
+//! for `cluster`. `chart_setup.rs` is internal, and under no heading.
 
 pub mod backup;
+pub mod chart_setup;
 pub mod cluster;
 pub mod diagnosis;
 pub mod elections;

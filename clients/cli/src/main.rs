@@ -36,6 +36,7 @@ use clap_complete::Shell;
 use crate::arguments::help;
 use crate::child::{exec, supervisor};
 use crate::commands::backup::{migrate, snapshot};
+use crate::commands::chart_setup;
 use crate::commands::cluster::{alarm, compact, defrag, endpoint, init, local_cluster, member, move_leader};
 use crate::commands::diagnosis::{doctor, log};
 use crate::commands::elections::{elect, transfer};
@@ -208,6 +209,8 @@ enum InternalCommand {
         /// Output directory
         directory: PathBuf,
     },
+    /// Apply the users and the last member of the Helm chart
+    ChartSetup(chart_setup::ChartSetup),
     /// Execute a command that is killed when its parent exits
     #[command(name = exec::SUBCOMMAND)]
     Exec(exec::Exec),
@@ -258,6 +261,7 @@ fn run_internal(subcommand: InternalCommand) -> Result<u8, Failure> {
             })?;
             Ok(0)
         }
+        InternalCommand::ChartSetup(setup) => block_on(setup.run()),
         // Needs no runtime, because it replaces this process.
         InternalCommand::Exec(exec) => Err(exec.run()),
         InternalCommand::Supervise(supervise) => block_on(supervise.run()),

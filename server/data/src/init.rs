@@ -2,18 +2,23 @@
 //! cluster, so that a founding follows the rules of a recovery.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use prost::Message;
+use tenure_disk::Files;
 use tenure_disk::store::{Memory, Store, StoreOptions};
 use tenure_proto::etcdserverpb::AuthUserGrantRoleRequest;
 use tenure_proto::internal::auth_change::Change;
 use tenure_proto::internal::command::Operation;
-use tenure_proto::internal::{Applied, AuthChange, AuthEnable, BackupHead, Command, LevelRaise, UserAdd};
+use tenure_proto::internal::{
+    Applied, AuthChange, AuthEnable, BackupHead, Command, LevelRaise, StoredSeed, UserAdd,
+};
 use tenure_state::auth::ROOT;
 use tenure_state::{Effort, Execution, Fatal, Machine, Position, level};
 
 use crate::apply::Batch;
-use crate::load;
+use crate::data_dir::{DataDir, read_message};
+use crate::{load, recovery};
 
 /// Returns a backup without keys. Unless `administrators` is empty, it must include `root`, and
 /// authentication is enabled. These users have the role `root` and no password.
@@ -40,6 +45,18 @@ pub fn empty_backup(administrators: &BTreeSet<&str>) -> Result<Vec<u8>, Fatal> {
         true
     })?;
     Ok(backup)
+}
+
+/// Returns the administrators of the seed in `path`, if `tenure init` has written it and no member has
+/// used it. Returns `None` for any other directory, and for one that is locked or unreadable.
+pub fn unused_seed(path: &Path) -> Option<Vec<String>> {
+    // The file is removed before a member serves.
+    read_message::<StoredSeed>(path, recovery::SEED).ok()?.filter(|seed| seed.is_initial)?;
+
+    let data_dir = DataDir::open(&Files, path).ok()?;
+    let store = Store::open(&data_dir.state_dir(), StoreOptions::default()).ok()?;
+    let machine = load::machine(&store, 0).ok()?;
+    Some(machine.auth().users().map(str::to_owned).collect())
 }
 
 fn enable_authentication(administrators: &BTreeSet<&str>) -> Vec<Operation> {

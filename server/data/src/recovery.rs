@@ -15,6 +15,7 @@ mod succession;
 mod timeline;
 
 pub use holders::{HOLDER_TTL_MAX_S, Holders};
+pub(crate) use seed::SEED;
 pub use seed::{Flags, Seed, Source, is_unfinished, write_seed_file};
 pub use succession::{replaces, supersedes};
 pub use timeline::{begin, copy_timeline, resume, stored_timeline};

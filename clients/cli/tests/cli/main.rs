@@ -4,6 +4,7 @@
 
 mod backups;
 mod candidates;
+mod chart_setup;
 mod clients_after_restore;
 mod cluster;
 mod cutover;

@@ -26,7 +26,7 @@ use crate::urls::Address;
 use crate::{incarnations, load, stopped};
 
 /// File that a restore leaves for the first start.
-pub(super) const SEED: &str = "SEED";
+pub(crate) const SEED: &str = "SEED";
 
 /// The server's flags that concern a seed.
 #[derive(Clone, Debug)]

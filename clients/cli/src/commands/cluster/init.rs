@@ -49,6 +49,13 @@ impl Init {
         if self.auth || !administrators.is_empty() {
             administrators.insert(ROOT);
         }
+
+        // An installation that was interrupted after this command can be repeated.
+        let is_same = |found: Vec<String>| found.iter().eq(&administrators);
+        if self.wal_dir.is_none() && init::unused_seed(&self.data_dir).is_some_and(is_same) {
+            return print_line(&format!("{} is initialized already, and unused", self.data_dir.display()));
+        }
+
         let bytes = init::empty_backup(&administrators).map_err(Failure::failed)?;
         let backup = VerifiedBackup::verify(bytes.as_slice()).map_err(Failure::failed)?;
 

@@ -6,7 +6,7 @@ use tenure_client::proto::authpb::permission::Type;
 use tenure_client::proto::etcdserverpb::{AuthUserGetRequest, AuthUserGrantRoleRequest};
 use tenure_recipes::Root;
 
-use super::role::{ensure_exists, grant_permission, new_permission};
+use super::role::{KeyPermission, ensure_exists, grant_permission, new_permission};
 use crate::connection::Endpoints;
 use crate::failure::Failure;
 use crate::output::print_line;
@@ -37,6 +37,14 @@ pub struct Grant {
     /// User to grant access to
     #[arg(value_name = "USER")]
     grantee: String,
+    #[command(flatten)]
+    resource: Resource,
+    #[command(flatten)]
+    endpoints: Endpoints,
+}
+
+#[derive(Args)]
+pub struct Resource {
     /// Type of resource
     #[arg(value_enum)]
     kind: Kind,
@@ -45,8 +53,6 @@ pub struct Grant {
     /// Grant read-only access
     #[arg(long)]
     read: bool,
-    #[command(flatten)]
-    endpoints: Endpoints,
 }
 
 impl Grant {
@@ -57,15 +63,21 @@ impl Grant {
         // Fails if there is no such user, before anything is changed.
         users.get(AuthUserGetRequest { name: self.grantee.clone() }).await?;
 
-        let access = if self.read { Type::Read } else { Type::Readwrite };
         ensure_exists(&users, &self.grantee).await?;
-        for (key, range_end) in self.key_ranges() {
-            grant_permission(&users, &self.grantee, new_permission(access, key, range_end)).await?;
+        for permission in self.resource.permissions() {
+            grant_permission(&users, &self.grantee, permission).await?;
         }
 
         let grant = AuthUserGrantRoleRequest { user: self.grantee.clone(), role: self.grantee };
         users.grant_role(grant).await?;
         print_line("granted")
+    }
+}
+
+impl Resource {
+    pub fn permissions(&self) -> impl Iterator<Item = KeyPermission> {
+        let access = if self.read { Type::Read } else { Type::Readwrite };
+        self.key_ranges().into_iter().map(move |(key, range_end)| new_permission(access, key, range_end))
     }
 
     /// Returns the start and end of each of the resource's key ranges; see docs/key-layout.md.

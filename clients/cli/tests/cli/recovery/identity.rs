@@ -325,6 +325,8 @@ fn init_enables_authentication_before_the_first_client() {
     server.launch.extra_flags = vec![recover, "--initial-auth=root-certificate".to_owned()];
 
     run_ok(&["init", &data_dir(&server), "--admin=backup"]);
+    assert!(run_ok(&["init", &data_dir(&server), "--admin=backup"]).contains("initialized already"));
+    assert!(run_err(&["init", &data_dir(&server), "--auth"]).1.contains("is not empty"));
     server.restart();
     let refusal = call(&server, "/v3/kv/range", r#"{"key": "aw=="}"#);
     assert!(refusal.to_string().contains("user name is empty"), "{refusal}");
