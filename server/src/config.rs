@@ -15,7 +15,7 @@
 //! [`Config::bootstrap`]. A member that has data must start whatever these flags say.
 //!
 //! This module accesses no network, and reads files only through a function that its caller passes
-//! in; only `container` looks at the working and data directories. It may import `ids` and `logging`, and no
+//! in; only `container` and `volumes` look at directories. It may import `ids` and `logging`, and no
 //! higher module.
 
 mod auth;
@@ -38,6 +38,7 @@ mod sources;
 mod tls;
 mod urls;
 mod version;
+mod volumes;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;

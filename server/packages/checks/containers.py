@@ -43,6 +43,8 @@ SETTINGS = [
     ("--env TENURE_AUTO_TLS=true tenure", "https://0.0.0.0:2379"),
     ("--tmpfs /a.etcd:mode=1777 tenure --name a", '"data_dir":"a.etcd"'),
     ("--tmpfs /bitnami/etcd tenure", "the volume at /bitnami/etcd is not used"),
+    ("--tmpfs /etcd tenure --name etcd", "the volume at /etcd is not used"),
+    ("--tmpfs /any --tmpfs /data:mode=1777 tenure --data-dir /data/a", "the volume at /any is not used"),
     ("--entrypoint tenured tenure --data-dir /tmp/mine", "http://localhost:2379"),
     (
         "tenure --initial-advertise-peer-urls http://a:2380 --initial-cluster default=http://a:2380,b=http://b:2380",
@@ -165,6 +167,9 @@ def check_settings() -> None:
             state = json.loads(docker("inspect tenure-check"))[0]["State"]
             log = docker("logs tenure-check")
             if state["Health"]["Status"] == "healthy" and expected in log:
+                # The image's volume stays unused if the data is in the container's own /tmp.
+                unused = set(re.findall(r"the volume at \S+ is not used", log))
+                require(unused <= {expected} or "/tmp/mine" in arguments, f"docker run {arguments}: {unused}")
                 break
             require(
                 state["Running"] and time.monotonic() < deadline, f"docker run {arguments}: {state}\n{log}"

@@ -5,20 +5,18 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::io;
 use std::path::Path;
 
 use tenure_data::data_dir::IDENTITY;
 
-use super::Error;
 use super::sources::RawSetting;
+use super::{Error, Files, volumes};
 
 pub(super) const SUBCOMMAND: &str = "container";
 
 /// A directory in the image's volume.
 const DATA_DIR: &str = "/var/lib/tenure/data";
-
-/// The usual mount points of other images' volumes. None exists in this image.
-const ETCD_VOLUMES: [&str; 3] = ["/bitnami/etcd", "/etcd-data", "/var/lib/etcd"];
 
 const CHOICES: &str = "a new server would give its whole network full access; set TENURE_ROOT_PASSWORD or \
     TENURE_ROOT_PASSWORD_FILE to enable authentication, --trusted-ca-file to require client certificates, \
@@ -37,6 +35,7 @@ pub(super) fn allows_no_authentication(variables: &[(String, OsString)]) -> bool
 pub(super) fn add_defaults(
     settings: &mut BTreeMap<String, RawSetting>,
     has_chosen: bool,
+    files: Files<'_>,
     warnings: &mut Vec<String>,
 ) -> Result<(), Error> {
     let given = |name: &str| Some(settings.get(name)?.value.as_str()).filter(|value| !value.is_empty());
@@ -59,17 +58,15 @@ pub(super) fn add_defaults(
     }
     if given("data-dir").is_none() && !has_own_directory(given("name").unwrap_or("default")) {
         defaults.push(("data-dir", DATA_DIR.to_owned()));
-        warnings.extend(ETCD_VOLUMES.iter().filter(|path| Path::new(path).exists()).map(|path| {
-            format!("the volume at {path} is not used; to keep the data, mount a volume at /var/lib/tenure")
-        }));
     }
 
     let has_chosen =
         has_chosen || ["listen-client-urls", "trusted-ca-file"].iter().any(|name| given(name).is_some());
     let own_directory = format!("{}.etcd", given("name").unwrap_or("default"));
     let data_dir = defaults.iter().find(|(name, _)| *name == "data-dir").map(|(_, path)| path.as_str());
-    let has_data =
-        Path::new(data_dir.or(given("data-dir")).unwrap_or(&own_directory)).join(IDENTITY).exists();
+    let data_dir = Path::new(data_dir.or(given("data-dir")).unwrap_or(&own_directory));
+    let has_data = data_dir.join(IDENTITY).exists();
+    warnings.extend(unused_volumes(data_dir, settings, files).unwrap_or_default());
 
     defaults.retain(|(name, _)| given(name).is_none());
     for (name, value) in defaults {
@@ -77,6 +74,21 @@ pub(super) fn add_defaults(
         settings.insert(name.to_owned(), setting);
     }
     if has_chosen || has_data { Ok(()) } else { Err(Error::check(CHOICES.to_owned())) }
+}
+
+/// Returns warnings about mounts. Arguments and variables also name files that are not settings, such
+/// as the configuration file.
+fn unused_volumes(
+    data_dir: &Path,
+    settings: &BTreeMap<String, RawSetting>,
+    files: Files<'_>,
+) -> io::Result<Vec<String>> {
+    let given = std::env::args_os().chain(std::env::vars_os().map(|(_, value)| value));
+    let mut values: Vec<String> = given.filter_map(|value| value.into_string().ok()).collect();
+    values.extend(settings.values().map(|setting| setting.value.clone()));
+
+    let mounts = files(Path::new("/proc/self/mounts"))?;
+    Ok(volumes::warnings(&String::from_utf8_lossy(&mounts), &std::path::absolute(data_dir)?, &values))
 }
 
 fn is_loopback(urls: &str) -> bool {

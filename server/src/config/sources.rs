@@ -135,7 +135,7 @@ pub(super) fn gather(
     sources.handle_foreign_flags();
     if is_container {
         let has_chosen = is_open_by_choice || sources.root_password.is_some();
-        let added = container::add_defaults(&mut sources.settings, has_chosen, &mut sources.warnings);
+        let added = container::add_defaults(&mut sources.settings, has_chosen, files, &mut sources.warnings);
         sources.errors.extend(added.err());
     }
     Ok(if check.is_some() { Action::Check(sources) } else { Action::Run(sources) })
