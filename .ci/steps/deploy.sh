@@ -49,9 +49,16 @@ render() {
 
 render backups --set members=5,oneMemberPerNode=true,storage.class=fast,backup.schedule=@hourly,backup.claim=backups
 render init --set init=true
-render restore --set storage.class=fast,backup.schedule=@hourly,backup.claim=backups,restore.file=backup.db \
-  --set 'imagePullSecrets[0].name=given,tolerations[0].key=given,nodeSelector.a=given,podAnnotations.a=given'
-[ "$(grep -c ': given$' "$unit/restore.yaml")" = 12 ] || die "the three kinds of pods do not have all four values"
+
+# Every kind of pod has each of these values.
+shared='imagePullSecrets[0].name=given,tolerations[0].key=given,nodeSelector.a=given,podAnnotations.a=given'
+shared+=,podLabels.a=given,priorityClassName=given,serviceAccountName=given,resources.limits.cpu=given
+shared+=,podSecurityContext.fsGroupChangePolicy=given,backup.schedule=@hourly,backup.claim=backups
+render restore --set "$shared,storage.class=fast,restore.file=backup.db"
+render users --set "$shared,fullnameOverride=other,users.app={lock a}"
+for name in restore users; do
+  [ "$(grep -c ': given$' "$unit/$name.yaml")" = 27 ] || die "the three pods of $name do not have all nine values"
+done
 
 # The plain manifests are forms of the chart.
 render plain --set "updateStrategy=OnDelete,tag=$(workspace_version)"

@@ -10,6 +10,7 @@ spec:
   terminationGracePeriodSeconds: 1
   securityContext:
     runAsNonRoot: true
+    # Remove the IDs where the cluster assigns them, as OpenShift does.
     runAsUser: 65532
     runAsGroup: 65532
     fsGroup: 65532
@@ -31,6 +32,9 @@ spec:
         - {name: TENURE_CACERT, value: /etc/tenure/ca.crt}
         - {name: TENURE_CERT, value: /etc/tenure/root.crt}
         - {name: TENURE_KEY, value: /etc/tenure/root.key}
+      resources:
+        requests: {cpu: 10m, memory: 64Mi}
+        limits: {cpu: "1", memory: 512Mi}
       securityContext:
         allowPrivilegeEscalation: false
         readOnlyRootFilesystem: true

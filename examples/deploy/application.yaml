@@ -28,6 +28,7 @@ spec:
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
+        # Remove the IDs where the cluster assigns them, as OpenShift does.
         runAsUser: 65532
         fsGroup: 65532
         seccompProfile:
@@ -58,6 +59,9 @@ spec:
           lifecycle:
             preStop:
               sleep: {seconds: 5}
+          resources:
+            requests: {cpu: 10m, memory: 64Mi}
+            limits: {cpu: "1", memory: 256Mi}
           securityContext:
             allowPrivilegeEscalation: false
             capabilities:

@@ -11,6 +11,7 @@ metadata:
   annotations:
     helm.sh/resource-policy: keep
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
+    argocd.argoproj.io/compare-options: IgnoreExtraneous
 spec:
   accessModes: ["ReadWriteOnce"]
   resources:
@@ -23,7 +24,7 @@ kind: Job
 metadata:
   name: tenure-init
   # Not the members' labels, by which the services and the disruption budget select pods.
-  labels: &labels
+  labels:
     app.kubernetes.io/name: tenure-init
     app.kubernetes.io/instance: tenure
 spec:
@@ -31,7 +32,13 @@ spec:
   backoffLimit: 0
   template:
     metadata:
-      labels: *labels
+      labels:
+        app.kubernetes.io/name: tenure-init
+        app.kubernetes.io/instance: tenure
+        # With a mesh's sidecar, the Job would never end.
+        sidecar.istio.io/inject: "false"
+      annotations:
+        linkerd.io/inject: disabled
     spec:
       restartPolicy: Never
       automountServiceAccountToken: false
@@ -49,7 +56,6 @@ spec:
           image: registry.example.org/tenure:0.7.0
           command: ["/usr/local/bin/tenure", "init"]
           args: ["--auth", "--data-dir=/var/lib/tenure/data"]
-          # Like a member, the restore holds all keys in memory.
           resources:
             limits:
               memory: 2Gi

@@ -99,6 +99,8 @@ spec:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
           whenUnsatisfiable: DoNotSchedule
+          # A machine whose taint the pods do not tolerate, such as a control plane, does not count.
+          nodeTaintsPolicy: Honor
           labelSelector:
             matchLabels: *labels
         - maxSkew: 1

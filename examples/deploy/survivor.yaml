@@ -10,6 +10,7 @@ spec:
   enableServiceLinks: false
   securityContext:
     runAsNonRoot: true
+    # Remove the IDs where the cluster assigns them, as OpenShift does.
     runAsUser: 65532
     runAsGroup: 65532
     fsGroup: 65532
@@ -21,6 +22,9 @@ spec:
       image: registry.example.org/tenure
       command: ["/usr/local/bin/tenure", "snapshot", "save", "/backups/survivor.db"]
       args: ["--data-dir=/var/lib/tenure/data"]
+      resources:
+        requests: {cpu: 10m, memory: 64Mi}
+        limits: {cpu: "1", memory: 2Gi}
       securityContext:
         allowPrivilegeEscalation: false
         capabilities:

@@ -1,3 +1,21 @@
+# Users, each with its grants in the words of `tenure grant`. A Job applies them at every upgrade, and
+# deletes a user that you remove here. With --reuse-values, set it to false instead, because Helm ignores
+# null there. The Job never changes a user that was made by hand. For example:
+#   users:
+#     app: [election app, lock jobs/, keys /config/ --read]
+users: null
+# Makes a CA, the secrets `certificates` and `backup.certificates`, and a secret USER-certificates for
+# each user. `helm template` cannot keep a CA, so this is refused there.
+createCertificates: false
+# Change this number to renew those certificates, which are valid for five years.
+certificateRevision: 1
+# Precedes the names of the users' secrets, so that two releases can share a namespace.
+userSecretPrefix: ""
+
+# Prefix of the objects' names; the release's name if it is empty. Set it if this chart is a dependency
+# of another one. It cannot be changed later.
+fullnameOverride: ""
+
 # Number of members, normally 1, 3 or 5. To change it later, follow docs/kubernetes.md.
 members: 3
 # With `wait`, members without data wait for their cluster, which `helm install` creates once. With
@@ -17,9 +35,22 @@ repairRevision: 0
 # Never puts two members on one machine, where they would fail together. It needs a machine for each
 # member. Otherwise, the members are spread evenly over the machines that exist.
 oneMemberPerNode: false
-# For all pods, also those of backups and restores, in the format of a pod's fields.
+# For all pods, also those of Jobs, in the format of a pod's fields.
 nodeSelector: {}
 tolerations: []
+podLabels: {}
+priorityClassName: ""
+# It must exist before the installation.
+serviceAccountName: ""
+# Where the cluster assigns the three IDs, as OpenShift does, set them to null.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile:
+    type: RuntimeDefault
 
 # History to keep, for `tenure undo` and watches.
 # 0 keeps all of it, for clients that compact by themselves.
@@ -34,9 +65,9 @@ tag: ""
 # Secrets for a private registry, such as [{name: registry-login}].
 imagePullSecrets: []
 
-# Secret with the files of `tenure secure`; NOTES.txt says how to make it.
+# Secret with the members' certificates; NOTES.txt says how to make it by hand.
 certificates: tenure-certificates
-# With `kubernetes`, that secret and `backup.certificates` instead have tls.crt, tls.key and ca.crt, as
+# With `kubernetes`, all secrets instead have tls.crt, tls.key and ca.crt, as
 # cert-manager writes them.
 certificateFormat: tenure
 
@@ -45,6 +76,8 @@ storage:
   # The default class if it is empty.
   class: ""
 
+# For all pods. A quota must leave room for two Jobs beside the members. If it covers CPU limits, or a
+# limit range has a default below the request, also set limits.cpu.
 resources:
   requests:
     cpu: 500m
@@ -77,7 +110,7 @@ backup:
   keep: 48
   # An existing PersistentVolumeClaim for the backups. It outlives the release.
   claim: ""
-  # Secret with ca.crt, root.crt and root.key of `tenure secure`.
+  # Secret with ca.crt, root.crt and root.key, also for the Job that applies `users`.
   certificates: tenure-backup-certificates
 
 restore:

@@ -12,6 +12,8 @@ import tempfile
 RESTORE = "restore.file=a.db,backup.claim=b"
 DIGEST = "sha256:" + "0" * 64
 BACKUP = "backup.schedule=@daily,backup.claim=b"
+USER = "users.app={lock jobs/,keys /a --read}"
+NO_IDS = ",".join(f"podSecurityContext.{field}=null" for field in ("runAsUser", "runAsGroup", "fsGroup"))
 
 #: Values, whether helm accepts them, and a text in its output. A text after `!` must be missing.
 CASES = [
@@ -24,6 +26,7 @@ CASES = [
     ("members=3", True, "!kind: Job"),
     ("init=true", True, "replicas: 0"),
     ("init=true", True, '"/usr/local/bin/tenure", "init"'),
+    ("init=true", True, "compare-options: IgnoreExtraneous"),
     ("init=true", True, "!helm.sh/hook"),
     (f"init=true,{RESTORE}", False, "cannot be combined with restore.file"),
     ("flags={--log-outputs=/a: #b}", True, '- "--log-outputs=/a: #b"'),
@@ -53,6 +56,29 @@ CASES = [
     ("updateStrategy=Recreate", False, "updateStrategy must be"),
     ("updateStrategy=null,repairRevision=null,oneMemberPerNode=null", True, "RollingUpdate"),
     ("oneMemberPerNode=true", True, "podAntiAffinity"),
+    ("members=3", True, "nodeTaintsPolicy: Honor"),
+    (f"{NO_IDS},{BACKUP},{USER}", True, "!65532"),
+    (f"{NO_IDS},init=true", True, "!65532"),
+    ("podSecurityContext=null", True, "fsGroup: 65532"),
+    ("init=true,podAnnotations.linkerd\\.io/inject=enabled", True, "linkerd.io/inject: disabled"),
+    (BACKUP, True, 'sidecar.istio.io/nativeSidecar: "true"'),
+    ("podLabels.app\\.kubernetes\\.io/name=mine", True, "!mine"),
+    (f"fullnameOverride=own,{BACKUP},{USER}", True, "!fresh-"),
+    ("fullnameOverride=own,init=true,podMonitor.enabled=true", True, "!name: fresh"),
+    ("fullnameOverride=Own", False, "fullnameOverride"),
+    ("createCertificates=true", False, "cannot keep its CA under `helm template`"),
+    (USER, True, r"--users={\"app\":[\"lock jobs/\",\"keys /a --read\"]}"),
+    (f"{USER},members=4", True, "--member=fresh-3=https://fresh-3.fresh-members.default.svc:2380"),
+    (f"{USER},certificateFormat=kubernetes", True, "--cert=/etc/tenure/tls.crt"),
+    (f"{USER},init=true", True, "!chart-setup"),
+    ("users.app=null", True, "--users={}"),
+    ("users.app=false", True, "--users={}"),
+    ("users.app=true", False, "users"),
+    ("users: {}", True, "--users={}"),
+    ("users.app={locks jobs/}", False, "users"),
+    ("users.App={lock a}", False, "users"),
+    ("users.root={lock a}", False, "users cannot have the name root"),
+    ("users.tenure-member={lock a}", False, "users cannot have the name tenure-member"),
     (RESTORE, True, "replicas: 0"),
     (RESTORE, True, "helm.sh/resource-policy: keep"),
     (f"{RESTORE},clusterState=existing", True, "cluster-state=existing"),

@@ -2,7 +2,7 @@
 """Runs docs/kubernetes.md, and the chart's part of docs/recovery.md, on a real cluster.
 
 It works in new namespaces of the given context, and deletes them. It needs kubectl, helm and tenure
-on the PATH, volumes for about ten claims, and half an hour.
+on the PATH, volumes for about twenty claims, and 40 minutes.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ HOLDERS = 10
 
 #: So that a small machine has room for all pods.
 SMALL = "--set resources.requests.cpu=100m"
-ADMIN = next(line for line in PAGES.splitlines() if line.startswith("admin() "))
+FUNCTIONS = "\n".join(line for line in PAGES.splitlines() if line.startswith(("admin() ", "change() ")))
 #: Runs a shell command in the application's image, with its certificate: pod NAME COMMAND.
 POD = """pod() {
   sed -n '/^    spec:/,$p' application.yaml | sed -e "s/^    //; s|image: .*|image: $APP_IMAGE|" \\
@@ -38,6 +38,9 @@ POD = """pod() {
     -e "1i apiVersion: v1\\nkind: Pod\\nmetadata: {name: $1}" | kubectl create -f -
   kubectl wait --for=condition=Ready --timeout=2m "pod/$1"
 }"""
+INSTALL = f'helm install tenure "$CHART" --set "image=$IMAGE" --set-string "tag=$TAG" {SMALL}'
+#: Refuses pods without resources, as many namespaces do.
+QUOTA = "kubectl create quota all --hard=requests.cpu=8,requests.memory=16Gi,limits.memory=32Gi"
 BACKUP_CLAIM = """kubectl create -f - <<< '---
 {apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: backups},
   spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}'"""
@@ -70,7 +73,7 @@ class Namespace:
 
     def run(self, script: str, succeeds: bool = True) -> str:
         """Run a script, check its exit code, and return its output."""
-        command = ["bash", "-euc", f"{ADMIN}\n{POD}\n{script}"]
+        command = ["bash", "-euc", f"{FUNCTIONS}\n{POD}\n{script}"]
         result = subprocess.run(
             command,
             cwd=self.home,
@@ -130,10 +133,11 @@ def step(name: str) -> None:
 
 
 def set_up_clients(shell: Namespace) -> None:
-    """Create the certificates, the administrator's pod and the application."""
+    """Create the certificates, the administrator's pod and the application's user by hand."""
     shell.run(page("tenure secure --hosts"))
+    shell.wait("kubectl get statefulset tenure | grep 3/3")
     shell.run(page("admin.yaml"))
-    shell.run(page("admin user add app"))
+    shell.run("admin user add app --no-password; admin grant app election app; admin grant app lock jobs/")
     shell.run("admin put precious yes")
 
 
@@ -173,7 +177,7 @@ def check_application(shell: Namespace, rollouts: int) -> None:
 def holding_locks(shell: Namespace) -> Iterator[None]:
     """Check that holders keep their locks meanwhile."""
     hold = f"for n in $(seq {HOLDERS}); do (tenure lock jobs/$n -- sleep 9999; echo ended) \\& done; wait"
-    shell.run(f"admin grant app lock jobs/; pod holders '{hold}'")
+    shell.run(f"pod holders '{hold}'")
     count = f"[ $(admin ls locks | grep -c jobs/) = {HOLDERS} ]"
     shell.wait(count)
     yield
@@ -238,14 +242,94 @@ def check_lost_volumes_and_survivor(shell: Namespace) -> None:
 
 
 def check_fresh_release(arguments: argparse.Namespace) -> None:
-    """Follow the page from an installation on."""
+    """Install with certificates and users that are made by hand, and break the cluster."""
     with namespace(arguments) as shell:
         step("installation")
-        shell.run(f"{page('helm install tenure').strip()} {SMALL}")
+        shell.run(INSTALL)
         set_up_clients(shell)
         check_application(shell, arguments.rollouts)
         check_refusals_and_repair(shell)
         check_lost_volumes_and_survivor(shell)
+
+
+def check_renewal(shell: Namespace) -> None:
+    """Check that only a renewal changes certificates, and that a pod then has the new one."""
+    read = "kubectl get secret {} -o jsonpath='{{.data}}'".format
+    names = ("tenure-ca", "tenure-certificates", "tenure-backup-certificates", "app-certificates")
+    before = [shell.run(read(name)) for name in names]
+    shell.run("change 'users.app={lock jobs/,keys /app/}'")
+    assert [shell.run(read(name)) for name in names] == before
+
+    shell.run("change certificateRevision=2")
+    assert [shell.run(read(name)) == old for name, old in zip(names, before)] == [True, False, False, False]
+    crt = "kubectl get secret app-certificates -o jsonpath='{.data.app\\.crt}' | base64 -d"
+    shell.wait(f"kubectl exec holders -- cat /etc/tenure/app.crt | cmp - <({crt})")
+
+
+def check_values(arguments: argparse.Namespace) -> None:
+    """Follow the page from an empty namespace on, with the chart's certificates and users."""
+    with namespace(arguments) as shell:
+        step("installation under a quota")
+        shell.run(QUOTA)
+        shell.run(page("helm install tenure").replace("--wait ", f"{SMALL} --wait "))
+        shell.wait("kubectl get pods -l app=app --no-headers | grep ' 1/1 '")
+        shell.run('helm get notes tenure | grep "^etcd\'s clients .* https://tenure.$NS.svc:2379"')
+        shell.run(page("admin.yaml"))
+        shell.run("admin user add mine --no-password; admin grant mine lock mine")
+        shell.run("change 'users.app={election app,lock jobs/},users.gone={lock a}'")
+
+        with holding_locks(shell):
+            step("a changed grant and a renewal")
+            check_renewal(shell)
+            shell.run("kubectl exec holders -- tenure put /app/key value")
+            assert "election" not in shell.run("admin user show app")
+
+            step("a fourth member")
+            shell.run("change members=4")
+            shell.wait_for_members(4)
+
+            step("a removed user, one that was made by hand, and refused upgrades")
+            shell.run("change users.gone=false")
+            assert shell.run("admin user ls").split()[-3:] == ["app", "mine", "root"]
+            shell.run("kubectl get secret gone-certificates", succeeds=False)
+            shell.run("change 'users.mine={lock other}'", succeeds=False)
+            shell.run("kubectl logs -l app.kubernetes.io/name=tenure-setup | grep 'stay unchanged: mine'")
+            shell.run("change users.mine=false; admin user show mine | grep lock/mine")
+            shell.refuses("createCertificates=false", "would delete the secret")
+            shell.refuses("fullnameOverride=other", "cannot rename the cluster")
+            shell.run("kubectl delete secret tenure-ca")
+            shell.refuses("certificateRevision=3", "a new CA would lock out the clients")
+
+
+def check_dependency(arguments: argparse.Namespace) -> None:
+    """Install as part of another chart, after an attempt that found no volume. Then lose everything."""
+    with namespace(arguments) as shell:
+        step("a repeated installation as a dependency")
+        # This parent also defines templates such as `tenure.name`, which would replace the chart's.
+        shell.run('helm create tenure; rm tenure/templates/deployment.yaml; cp -r "$CHART" tenure/charts')
+        shell.run("sed -i 's/^name: .*/name: parent/' tenure/Chart.yaml")
+        values = [
+            "image=$IMAGE",
+            "tag=$TAG",
+            "fullnameOverride=store",
+            "members=1",
+            "createCertificates=true",
+        ]
+        values += ["users.app={lock a}", "resources.requests.cpu=100m"]
+        values += [f"podSecurityContext.{field}=1000680000" for field in ("runAsUser", "fsGroup")]
+        flags = " ".join(f'--set "tenure.{value}"' for value in values)
+        install = (
+            f"helm upgrade --install parent ./tenure {flags} --set tenure.podSecurityContext.runAsGroup=null"
+        )
+        output = shell.run(f"{install} --set tenure.storage.class=missing --timeout=5s", succeeds=False)
+        assert "failed pre-install" in output, output
+        shell.run(f"{install} --wait --wait-for-jobs; kubectl get service parent store")
+        assert "65532" not in shell.run("kubectl get pod store-0 -o jsonpath='{.spec.securityContext}'")
+
+        step("an upgrade after the loss of the StatefulSet and its claims")
+        shell.run("kubectl delete statefulset store; kubectl delete pvc data-store-0")
+        shell.run(install)
+        shell.wait("kubectl logs store-0 | grep 'is waiting for its cluster'")
 
 
 def check_upgrade(arguments: argparse.Namespace) -> None:
@@ -275,17 +359,26 @@ def check_template(arguments: argparse.Namespace) -> None:
             "tls.key=tenure-secure/m/server.key",
         )
         shell.run("kubectl create secret generic tenure-certificates --from-file=" + ",".join(files))
+        root = "tenure-secure/ca.crt,tls.crt=tenure-secure/root.crt,tls.key=tenure-secure/root.key"
+        shell.run(f"kubectl create secret generic tenure-backup-certificates --from-file={root}")
 
         values = f'--set "image=$IMAGE,certificateFormat=kubernetes" --set-string "tag=$TAG" {SMALL}'
-        template = f'helm template tenure "$CHART" {values}'
+        template = f'helm template tenure "$CHART" {values} --set "users.app={{lock jobs/}}"'
         shell.run(f"{template} --set init=true | kubectl apply -f -")
         shell.run("kubectl wait --for=condition=complete --timeout=5m job/tenure-init")
         shell.run(f"{template} | kubectl apply -f -; kubectl rollout status statefulset tenure")
-        shell.run(page("admin.yaml"))
+        shell.run(page("admin.yaml").replace('sed "', 'sed "s|/root\\.|/tls.|; '))
         shell.wait_for_members()
+        shell.run("kubectl wait --for=condition=complete job --all; admin user show app | grep lock/jobs")
 
 
-CHECKS = {"fresh": check_fresh_release, "upgrade": check_upgrade, "template": check_template}
+CHECKS = {
+    "values": check_values,
+    "dependency": check_dependency,
+    "fresh": check_fresh_release,
+    "upgrade": check_upgrade,
+    "template": check_template,
+}
 
 
 def main() -> None:

@@ -1,10 +1,69 @@
-{{- /* Where all pods run, and how they pull the image. Empty if no such value is set. */ -}}
-{{- define "tenure.placement" -}}
-{{- $fields := dict }}
-{{- range $name := list "imagePullSecrets" "nodeSelector" "tolerations" }}
-{{- with get $.Values $name }}{{ $_ := set $fields $name . }}{{ end }}
+{{- /* The prefix of all objects' names. */ -}}
+{{- define "tenure.prefix" -}}
+{{- .Values.fullnameOverride | default .Release.Name }}
+{{- end -}}
+
+{{- /* The labels of the members, or with a suffix those of other pods: (list $ SUFFIX). */ -}}
+{{- define "tenure.labelsOf" -}}
+app.kubernetes.io/name: {{ (first .).Chart.Name }}{{ last . }}
+app.kubernetes.io/instance: {{ (first .).Release.Name }}
+{{- end -}}
+
+{{- /*
+What all pod templates share: (list $ SUFFIX). It ends inside `spec`, which the caller continues.
+
+A Job ends only if a mesh's sidecar ends too. The Jobs that write the first volume use no network, and
+ask for no sidecar. The others ask for one that Kubernetes stops.
+*/ -}}
+{{- define "tenure.pod" -}}
+{{- $values := (first .).Values }}
+{{- $labels := dict }}
+{{- $annotations := dict }}
+{{- if has (last .) (list "-init" "-restore") }}
+{{- $labels = dict "sidecar.istio.io/inject" "false" }}
+{{- $annotations = dict "linkerd.io/inject" "disabled" }}
+{{- else if last . }}
+{{- $annotations = dict "sidecar.istio.io/nativeSidecar" "true" "config.alpha.linkerd.io/proxy-enable-native-sidecar" "true" }}
 {{- end }}
-{{- with $fields }}{{ toYaml . }}{{ end }}
+
+{{- /* `helm upgrade --reuse-values` from an older chart lacks the defaults of values.yaml. */}}
+{{- $context := dict }}
+{{- if not (hasKey ($values.podSecurityContext | default dict) "runAsNonRoot") }}
+{{- $context = dict "runAsNonRoot" true "runAsUser" 65532 "runAsGroup" 65532 "fsGroup" 65532
+  "fsGroupChangePolicy" "OnRootMismatch" "seccompProfile" (dict "type" "RuntimeDefault") }}
+{{- end }}
+{{- range $field, $value := $values.podSecurityContext }}
+{{- $context = ternary (omit $context $field) (set $context $field $value) (kindIs "invalid" $value) }}
+{{- end -}}
+
+metadata:
+  labels:
+    {{- merge (include "tenure.labelsOf" . | fromYaml) $labels ($values.podLabels | default dict) | toYaml | nindent 4 }}
+  {{- with merge $annotations ($values.podAnnotations | default dict) }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
+spec:
+  {{- range $field := list "imagePullSecrets" "nodeSelector" "tolerations" "priorityClassName" "serviceAccountName" }}
+  {{- with get $values $field }}{{ dict $field . | toYaml | nindent 2 }}{{ end }}
+  {{- end }}
+  automountServiceAccountToken: false
+  # The server would take the variables of a service, such as TENURE_PORT, for settings.
+  enableServiceLinks: false
+  securityContext:
+    {{- toYaml $context | nindent 4 }}
+{{- end -}}
+
+{{- /* What all containers share. */ -}}
+{{- define "tenure.container" -}}
+image: {{ include "tenure.image" . }}
+resources:
+  {{- toYaml .Values.resources | nindent 2 }}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities:
+    drop: ["ALL"]
 {{- end -}}
 
 {{- /* The reference of the image. A values file gives a long number as a float. */ -}}
@@ -18,7 +77,25 @@
 {{- end }}
 {{- end -}}
 
-{{- /* The path of a certificate and its key, without the extension: (list $ NAME). */ -}}
+{{- /* The name of a certificate's and its key's files, without the extension: (list $ NAME). */ -}}
 {{- define "tenure.keyPair" -}}
-/etc/tenure/{{ if eq (toString (first .).Values.certificateFormat) "kubernetes" }}tls{{ else }}{{ last . }}{{ end }}
+{{ if eq (toString (first .).Values.certificateFormat) "kubernetes" }}tls{{ else }}{{ last . }}{{ end }}
+{{- end -}}
+
+{{- /* The secret with the administrator's certificate. */ -}}
+{{- define "tenure.rootSecret" -}}
+{{- (.Values.backup).certificates | default "tenure-backup-certificates" }}
+{{- end -}}
+
+{{- /* The arguments with which `tenure` connects to the members as the administrator. */ -}}
+{{- define "tenure.asRoot" -}}
+{{- $name := include "tenure.prefix" . }}
+{{- $endpoints := list }}
+{{- range $number := until (int .Values.members) }}
+{{- $endpoints = append $endpoints (printf "https://%s-%d.%s-members.%s.svc:2379" $name $number $name $.Release.Namespace) }}
+{{- end -}}
+- --endpoints={{ join "," $endpoints }}
+- --cacert=/etc/tenure/ca.crt
+- --cert=/etc/tenure/{{ include "tenure.keyPair" (list . "root") }}.crt
+- --key=/etc/tenure/{{ include "tenure.keyPair" (list . "root") }}.key
 {{- end -}}

@@ -1,10 +1,16 @@
 {{- /* The state of the installed release. `lookup` finds nothing under `helm template`. */ -}}
 
+{{- /* Not empty unless `lookup` is disabled. */ -}}
+{{- define "tenure.seesCluster" -}}
+{{- if lookup "v1" "PersistentVolumeClaim" .Release.Namespace "" }}true{{ end }}
+{{- end -}}
+
 {{- /* The names of the members' claims that exist. */ -}}
 {{- define "tenure.claims" -}}
+{{- $name := include "tenure.prefix" . }}
 {{- $claims := list }}
 {{- range $number := until 9 }}
-{{- $claim := printf "data-%s-%d" $.Release.Name $number }}
+{{- $claim := printf "data-%s-%d" $name $number }}
 {{- if lookup "v1" "PersistentVolumeClaim" $.Release.Namespace $claim }}{{ $claims = append $claims $claim }}{{ end }}
 {{- end }}
 {{- join " " $claims }}
@@ -18,17 +24,18 @@
 
 {{- /*
 Not empty if Helm must initialize the first volume in a hook: at a first installation, or after that
-hook has failed. Only Helm itself gets a list from `lookup`. Argo CD would run a hook at every
-synchronization, and `kubectl apply` knows none.
+hook has failed. A release that has its service is past that hook, even if it has lost all claims.
+Argo CD would run a hook at every synchronization, and `kubectl apply` knows none.
 */ -}}
 {{- define "tenure.needsHook" -}}
+{{- $name := include "tenure.prefix" . }}
 {{- $namespace := .Release.Namespace }}
 {{- if and (eq (.Values.clusterState | default "wait") "wait") (not (include "tenure.isSeeding" .)) }}
-{{- if not (lookup "apps/v1" "StatefulSet" $namespace .Release.Name) }}
+{{- if not (lookup "apps/v1" "StatefulSet" $namespace $name) }}
 {{- if include "tenure.claims" . }}
-{{- $job := lookup "batch/v1" "Job" $namespace (printf "%s-init" .Release.Name) }}
+{{- $job := lookup "batch/v1" "Job" $namespace (printf "%s-init" $name) }}
 {{- if and $job (not ($job.status).succeeded) }}true{{ end }}
-{{- else if lookup "v1" "PersistentVolumeClaim" $namespace "" }}true
+{{- else if and (include "tenure.seesCluster" .) (not (lookup "v1" "Service" $namespace (printf "%s-members" $name))) }}true
 {{- end }}
 {{- end }}
 {{- end }}
@@ -41,11 +48,12 @@ synchronization, and `kubectl apply` knows none.
 
 {{- /* The names of the pods that exist, but are not ready. */ -}}
 {{- define "tenure.unreadyPods" -}}
-{{- $statefulSet := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
+{{- $name := include "tenure.prefix" . }}
+{{- $statefulSet := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
 {{- $names := list }}
 {{- if and $statefulSet (lt (int ($statefulSet.status).readyReplicas) (int $statefulSet.spec.replicas)) }}
 {{- range $number := until (int .Values.members) }}
-{{- with lookup "v1" "Pod" $.Release.Namespace (printf "%s-%d" $.Release.Name $number) }}
+{{- with lookup "v1" "Pod" $.Release.Namespace (printf "%s-%d" $name $number) }}
 {{- $isReady := false }}
 {{- range (.status).conditions }}{{ if and (eq .type "Ready") (eq .status "True") }}{{ $isReady = true }}{{ end }}{{ end }}
 {{- if not $isReady }}{{ $names = append $names .metadata.name }}{{ end }}
@@ -53,4 +61,19 @@ synchronization, and `kubectl apply` knows none.
 {{- end }}
 {{- end }}
 {{- join " " $names }}
+{{- end -}}
+
+{{- /* The value `users` in JSON, without those that are false or null. */ -}}
+{{- define "tenure.users" -}}
+{{- $users := dict }}
+{{- range $user, $grants := .Values.users }}
+{{- if kindIs "slice" $grants }}{{ $_ := set $users $user $grants }}{{ end }}
+{{- end }}
+{{- toJson $users }}
+{{- end -}}
+
+{{- /* Not empty if the chart manages users. The label keeps that on after the last one is removed. */ -}}
+{{- define "tenure.managesUsers" -}}
+{{- $statefulSet := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "tenure.prefix" .) }}
+{{- if or .Values.createCertificates (kindIs "map" .Values.users) (dig "metadata" "labels" "tenure/manages-users" "" $statefulSet) }}true{{ end }}
 {{- end -}}

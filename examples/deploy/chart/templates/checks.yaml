@@ -1,5 +1,6 @@
 {{- /* Refuses values that would break a cluster. Renders nothing. */ -}}
 
+{{- $name := include "tenure.prefix" . }}
 {{- if not (regexMatch "^[1-9]$" (toString .Values.members)) }}
 {{- fail (printf "members must be between 1 and 9, got %v" .Values.members) }}
 {{- end }}
@@ -14,9 +15,25 @@
 {{- fail "init creates an empty cluster, so it cannot be combined with restore.file" }}
 {{- end }}
 
+{{- range $user := list "root" "tenure-member" }}
+{{- if hasKey (include "tenure.users" $ | fromJson) $user }}
+{{- fail (printf "users cannot have the name %s, which the administrator's or the members' certificates have" $user) }}
+{{- end }}
+{{- end }}
+
 {{- $strategy := .Values.updateStrategy | default "RollingUpdate" }}
 {{- if not (has $strategy (list "RollingUpdate" "OnDelete")) }}
 {{- fail (printf "updateStrategy must be RollingUpdate or OnDelete, got %v" $strategy) }}
+{{- end }}
+
+{{- /* Under another name, the release would lose its volumes and create an empty cluster. */}}
+{{- if .Release.IsUpgrade }}
+{{- $labels := include "tenure.labelsOf" (list . "") | fromYaml }}
+{{- range (lookup "apps/v1" "StatefulSet" .Release.Namespace "").items }}
+{{- if and (deepEqual .spec.selector.matchLabels $labels) (ne .metadata.name $name) }}
+{{- fail (printf "cannot rename the cluster from %s to %s: set fullnameOverride=%s" .metadata.name $name .metadata.name) }}
+{{- end }}
+{{- end }}
 {{- end }}
 
 {{- /*
@@ -24,7 +41,7 @@ The cluster changes by one member at a time, and new pods must not found one of 
 installed size is read from that flag, because `kubectl scale` may have changed the replicas.
 `lookup` finds nothing under `helm template`.
 */}}
-{{- $statefulSet := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
+{{- $statefulSet := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
 {{- $restoring := (.Values.restore).file }}
 {{- if and $statefulSet (not $restoring) }}
 {{- $installed := $members }}
@@ -40,7 +57,7 @@ installed size is read from that flag, because `kubectl scale` may have changed 
 
 {{- $step := sub $members $installed }}
 {{- if and (ne $step 0) (or (eq $state "new") (gt $step 1) (lt $step -1)) }}
-{{- fail (printf "cannot change members from %d to %d: run `tenure member add` or `tenure member remove` for one member, then change members by one; see docs/kubernetes.md" $installed $members) }}
+{{- fail (printf "cannot change members from %d to %d: add or remove one member at a time; see docs/kubernetes.md" $installed $members) }}
 {{- end }}
 
 {{- /*
@@ -61,7 +78,7 @@ quorum to lose. The override names one revision, so that --reuse-values does not
 {{- end }}
 
 {{- /* The Job of a restore that has begun. Other upgrades need no permission to read Jobs. */}}
-{{- $jobName := printf "%s-restore" .Release.Name }}
+{{- $jobName := printf "%s-restore" $name }}
 {{- $job := dict }}
 {{- if and $statefulSet (not $statefulSet.spec.replicas) }}
 {{- $job = lookup "batch/v1" "Job" .Release.Namespace $jobName }}
@@ -74,7 +91,7 @@ quorum to lose. The override names one revision, so that --reuse-values does not
 {{- if $restoring }}
 {{- /* Members with their old data would continue the old cluster. This also protects one that runs. */}}
 {{- $claims := include "tenure.claims" . | splitList " " | compact }}
-{{- if $job }}{{ $claims = without $claims (printf "data-%s-0" .Release.Name) }}{{ end }}
+{{- if $job }}{{ $claims = without $claims (printf "data-%s-0" $name) }}{{ end }}
 {{- if $claims }}
 {{- fail (printf "cannot restore while members have volumes (%s): to replace the whole cluster, stop it and delete these claims as docs/recovery.md describes; otherwise unset restore.file" (join " " $claims)) }}
 {{- end }}

@@ -1,25 +1,29 @@
 {{- define "tenure.members" -}}
+{{- $name := include "tenure.prefix" . }}
 {{- $members := list }}
 {{- range $number := until (int .Values.members) }}
-{{- $member := printf "%s-%d" $.Release.Name $number }}
-{{- $members = append $members (printf "%s=https://%s.%s-members.$(POD_NAMESPACE).svc:2380" $member $member $.Release.Name) }}
+{{- $member := printf "%s-%d" $name $number }}
+{{- $members = append $members (printf "%s=https://%s.%s-members.$(POD_NAMESPACE).svc:2380" $member $member $name) }}
 {{- end }}
 {{- join "," $members }}
 {{- end -}}
-{{- $keyPair := include "tenure.keyPair" (list . "$(POD_NAME)") -}}
+{{- $name := include "tenure.prefix" . }}
+{{- $labels := include "tenure.labelsOf" (list . "") }}
+{{- $file := include "tenure.keyPair" (list . (.Values.createCertificates | default false | ternary "tls" "$(POD_NAME)")) }}
+{{- $keyPair := printf "/etc/tenure/%s" $file -}}
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ $name }}
   {{- with .Values.serviceAnnotations }}
   annotations:
     {{- toYaml . | nindent 4 }}
   {{- end }}
-  labels: &labels
-    app.kubernetes.io/name: {{ .Chart.Name }}
-    app.kubernetes.io/instance: {{ .Release.Name }}
+  labels:
+    {{- $labels | nindent 4 }}
 spec:
-  selector: *labels
+  selector:
+    {{- $labels | nindent 4 }}
   ports:
     - name: client
       port: 2379
@@ -30,14 +34,14 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}-members
-  labels: &labels
-    app.kubernetes.io/name: {{ .Chart.Name }}
-    app.kubernetes.io/instance: {{ .Release.Name }}
+  name: {{ $name }}-members
+  labels:
+    {{- $labels | nindent 4 }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
-  selector: *labels
+  selector:
+    {{- $labels | nindent 4 }}
   ports:
     - name: client
       port: 2379
@@ -50,84 +54,72 @@ spec:
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ .Release.Name }}
-  labels: &labels
-    app.kubernetes.io/name: {{ .Chart.Name }}
-    app.kubernetes.io/instance: {{ .Release.Name }}
+  name: {{ $name }}
+  labels:
+    {{- $labels | nindent 4 }}
 spec:
   maxUnavailable: 1
   selector:
-    matchLabels: *labels
+    matchLabels:
+      {{- $labels | nindent 6 }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ $name }}
   {{- with .Values.annotations }}
   annotations:
     {{- toYaml . | nindent 4 }}
   {{- end }}
-  labels: &labels
-    app.kubernetes.io/name: {{ .Chart.Name }}
-    app.kubernetes.io/instance: {{ .Release.Name }}
+  labels:
+    {{- $labels | nindent 4 }}
+    {{- if include "tenure.managesUsers" . }}
+    tenure/manages-users: "true"
+    {{- end }}
 spec:
   {{- /* No member runs during a restore or with `init`, so neither can stay set in a cluster that serves. */}}
   replicas: {{ if include "tenure.isSeeding" . }}0{{ else }}{{ .Values.members }}{{ end }}
-  serviceName: {{ .Release.Name }}-members
+  serviceName: {{ $name }}-members
   # Starts all members at once. The first one would otherwise wait for the others forever.
   podManagementPolicy: Parallel
   updateStrategy:
     type: {{ .Values.updateStrategy | default "RollingUpdate" }}
   selector:
-    matchLabels: *labels
+    matchLabels:
+      {{- $labels | nindent 6 }}
   template:
-    metadata:
-      labels: *labels
-      {{- with .Values.podAnnotations }}
-      annotations:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-    spec:
-      {{- with include "tenure.placement" . }}
-      {{- . | nindent 6 }}
-      {{- end }}
+    {{- include "tenure.pod" (list . "") | nindent 4 }}
       # On SIGTERM the server ends streams, gives requests five seconds, and writes out the
       # remaining data.
       terminationGracePeriodSeconds: 60
-      automountServiceAccountToken: false
-      # The server would take the variables of a service, such as TENURE_PORT, for settings.
-      enableServiceLinks: false
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile:
-          type: RuntimeDefault
       {{- if .Values.oneMemberPerNode }}
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
-                matchLabels: *labels
+                matchLabels:
+                  {{- $labels | nindent 18 }}
       {{- end }}
       # Spreads the members evenly. With fewer machines than members, some share one and fail together.
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
           whenUnsatisfiable: DoNotSchedule
+          # A machine whose taint the pods do not tolerate, such as a control plane, does not count.
+          nodeTaintsPolicy: Honor
           labelSelector:
-            matchLabels: *labels
+            matchLabels:
+              {{- $labels | nindent 14 }}
         - maxSkew: 1
           topologyKey: topology.kubernetes.io/zone
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
-            matchLabels: *labels
+            matchLabels:
+              {{- $labels | nindent 14 }}
       containers:
         - name: tenured
-          image: {{ include "tenure.image" . }}
+          {{- include "tenure.container" . | nindent 10 }}
           command: ["/usr/local/bin/tenured"]
           args:
             - --name=$(POD_NAME)
@@ -135,10 +127,10 @@ spec:
             - --listen-client-urls=https://0.0.0.0:2379
             - --listen-peer-urls=https://0.0.0.0:2380
             - --listen-metrics-urls=http://0.0.0.0:2381
-            - --advertise-client-urls=https://$(POD_NAME).{{ .Release.Name }}-members.$(POD_NAMESPACE).svc:2379
-            - --initial-advertise-peer-urls=https://$(POD_NAME).{{ .Release.Name }}-members.$(POD_NAMESPACE).svc:2380
+            - --advertise-client-urls=https://$(POD_NAME).{{ $name }}-members.$(POD_NAMESPACE).svc:2379
+            - --initial-advertise-peer-urls=https://$(POD_NAME).{{ $name }}-members.$(POD_NAMESPACE).svc:2380
             - --initial-cluster={{ include "tenure.members" . }}
-            - --initial-cluster-token=$(POD_NAMESPACE)-{{ .Release.Name }}
+            - --initial-cluster-token=$(POD_NAMESPACE)-{{ $name }}
             - --initial-cluster-state={{ include "tenure.clusterState" . }}
             - --initial-auth=root-certificate
             - --cert-file={{ $keyPair }}.crt
@@ -197,13 +189,6 @@ spec:
             initialDelaySeconds: 30
             periodSeconds: 10
             failureThreshold: 6
-          resources:
-            {{- toYaml .Values.resources | nindent 12 }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities:
-              drop: ["ALL"]
           volumeMounts:
             - name: data
               mountPath: /var/lib/tenure

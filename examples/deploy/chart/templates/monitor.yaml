@@ -1,10 +1,11 @@
 {{- /* `podMonitor` is missing after `helm upgrade --reuse-values` from an older chart. */ -}}
 {{- if (.Values.podMonitor).enabled }}
-{{- $labels := dict "app.kubernetes.io/name" .Chart.Name "app.kubernetes.io/instance" .Release.Name -}}
+{{- $name := include "tenure.prefix" . }}
+{{- $labels := include "tenure.labelsOf" (list . "") | fromYaml -}}
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ $name }}
   labels:
     {{- merge (dict) (.Values.podMonitor.labels | default dict) $labels | toYaml | nindent 4 }}
 spec:
@@ -18,7 +19,7 @@ spec:
         # The alerts and dashboards expect one job for each cluster, with "tenure" in its name.
         - action: replace
           targetLabel: job
-          replacement: tenure/{{ .Release.Namespace }}/{{ .Release.Name }}
+          replacement: tenure/{{ .Release.Namespace }}/{{ $name }}
         # A pod's address changes when it is recreated.
         - action: replace
           sourceLabels: [__meta_kubernetes_pod_name]
