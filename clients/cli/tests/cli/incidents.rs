@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use tenure_harness::{Cluster, eventually, free_port, post};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::runtime::Runtime;
+use tokio::runtime::{Builder, Runtime};
 
 use crate::fixture::{TIMEOUT, run_ok, tenure};
 
@@ -25,23 +25,29 @@ fn expect_report_at(endpoints: &str, flags: &[&str], parts: &[&str]) -> String {
     })
 }
 
-/// Starts three members whose peer ports are reachable until the runtime is dropped.
-fn start_behind_relays() -> (Cluster, Runtime) {
-    let relays = Runtime::new().unwrap();
+/// Forwards the connections to the port `from` until the runtime is dropped.
+fn relay(from: u16, to: u16) -> Runtime {
+    let runtime = Builder::new_multi_thread().worker_threads(1).enable_io().build().unwrap();
+    let listener = runtime.block_on(TcpListener::bind(("127.0.0.1", from))).unwrap();
+    runtime.spawn(async move {
+        while let Ok((mut caller, _)) = listener.accept().await {
+            tokio::spawn(async move {
+                let mut member = TcpStream::connect(("127.0.0.1", to)).await?;
+                tokio::io::copy_bidirectional(&mut caller, &mut member).await
+            });
+        }
+    });
+    runtime
+}
+
+/// Starts three members, and returns the real peer port of each with the relay that leads to it.
+fn start_behind_relays() -> (Cluster, Vec<(u16, Runtime)>) {
+    let mut relays = Vec::new();
     let mut cluster = Cluster::prepared(3, &["--bcrypt-cost=4"]);
     for member in &mut cluster.members {
         let port = free_port();
         member.launch.extra_flags.push(format!("--listen-peer-urls=http://127.0.0.1:{port}"));
-
-        let listener = relays.block_on(TcpListener::bind(("127.0.0.1", member.launch.peer_port))).unwrap();
-        relays.spawn(async move {
-            while let Ok((mut caller, _)) = listener.accept().await {
-                tokio::spawn(async move {
-                    let mut member = TcpStream::connect(("127.0.0.1", port)).await?;
-                    tokio::io::copy_bidirectional(&mut caller, &mut member).await
-                });
-            }
-        });
+        relays.push((port, relay(member.launch.peer_port, port)));
     }
     cluster.start_all();
     (cluster, relays)
@@ -91,6 +97,22 @@ fn blocked_peer_ports_are_an_outage_of_members_that_run() {
     ];
     let report = expect_report(&cluster, &[], &parts);
     assert!(!report.contains("start "), "{report}");
+}
+
+#[test]
+#[ignore = "takes too long for the default run"]
+fn broken_link_is_reported_only_if_it_lasts() {
+    let (cluster, mut relays) = start_behind_relays();
+    expect_report(&cluster, &[], &["the cluster serves: ", "no problems found"]);
+    let (port, blocked) = relays.remove(2);
+    drop(blocked);
+    expect_report(&cluster, &[], &["the cluster serves: ", "member m2 is running, but ", "firewall"]);
+
+    let endpoints = cluster.endpoints().join(",");
+    let doctor = std::thread::spawn(move || tenure(&["doctor", "--endpoints", &endpoints]));
+    let _relay = relay(cluster.members[2].launch.peer_port, port);
+    let report = String::from_utf8(doctor.join().unwrap().stdout).unwrap();
+    assert!(report.starts_with("the cluster serves: ") && !report.contains("member-unreachable"), "{report}");
 }
 
 #[test]

@@ -11,7 +11,7 @@ mod summary;
 mod text;
 mod verdict;
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use futures::future::join_all;
@@ -23,6 +23,7 @@ use self::metrics::Metrics;
 use self::overview::{Member, Overview};
 use self::problems::Listed;
 use self::report::Report;
+use self::splits::{POLL_INTERVAL, SETTLING_TIME};
 use self::summary::Summary;
 use crate::connection::Endpoints;
 use crate::failure::Failure;
@@ -77,10 +78,7 @@ pub struct Doctor {
 impl Doctor {
     /// Examines the cluster and prints the findings. Fails if there is any, even a warning.
     pub async fn run(self) -> Result<(), Failure> {
-        let overview = Overview::collect_confirmed(&self.endpoints).await?;
-        let limits = self.thresholds.limits();
-        let lists = overview.clusters.iter().map(|cluster| Listed::collect(&self.endpoints, cluster, limits));
-        let mut lists = join_all(lists).await;
+        let (overview, mut lists) = self.collect().await?;
         let of_members = lists.iter().map(Listed::of_members).collect();
 
         // Which cluster's applications count is unknown.
@@ -126,6 +124,25 @@ impl Doctor {
             0 => Ok(()),
             1 => Err(Failure::failed("found 1 problem")),
             count => Err(Failure::failed(format!("found {count} problems"))),
+        }
+    }
+
+    /// Returns the clusters and their problems. The others need a moment to reconnect to a member that
+    /// has just started, so in a cluster that serves, a broken link counts only if it lasts.
+    async fn collect(&self) -> Result<(Overview, Vec<Listed>), Failure> {
+        let deadline = Instant::now() + SETTLING_TIME;
+        loop {
+            let overview = Overview::collect_confirmed(&self.endpoints).await?;
+            let collect = |cluster| Listed::collect(&self.endpoints, cluster, self.thresholds.limits());
+            let lists = join_all(overview.clusters.iter().map(collect)).await;
+
+            let mut clusters = overview.clusters.iter().zip(&lists);
+            let may_heal =
+                clusters.any(|(cluster, list)| cluster.is_confirmed && list.has_broken_link(cluster));
+            if !may_heal || Instant::now() >= deadline {
+                return Ok((overview, lists));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -124,6 +124,13 @@ impl Listed {
         self.problems.append(&mut problems);
     }
 
+    /// Returns whether a member that serves is unreachable for another one.
+    pub fn has_broken_link(&self, cluster: &Cluster) -> bool {
+        self.problems
+            .iter()
+            .any(|problem| running_subject(problem, cluster).is_some_and(|one| !one.is_waiting))
+    }
+
     /// Returns the problems of the members' state and settings, which are all findings.
     pub fn of_members(&self) -> Vec<Finding> {
         self.problems.iter().filter(|one| is_of_member_rules(one)).cloned().map(Finding::from).collect()
@@ -176,12 +183,16 @@ impl Listed {
     }
 }
 
+/// Returns the member that `problem` calls unreachable, if it responds to this command.
+fn running_subject<'a>(problem: &Problem, cluster: &'a Cluster) -> Option<&'a Member> {
+    let mut members = cluster.reports().map(|(member, _)| member);
+    members.find(|member| problem.code == Code::MemberUnreachable.as_str() && member.label() == problem.name)
+}
+
 /// Rewrites the problem of a member that responds to this command, but not to another member. That
 /// one cannot know that it runs.
 fn refine_broken_link(problem: Problem, cluster: &Cluster) -> Problem {
-    if problem.code == Code::MemberUnreachable.as_str()
-        && let Some((member, _)) = cluster.reports().find(|(member, _)| member.label() == problem.name)
-    {
+    if let Some(member) = running_subject(&problem, cluster) {
         let subject = format!("member {} ", problem.name);
         let running = problem.message.replacen(&subject, &format!("{subject}is running, but "), 1);
         let message = format!("{running}; its peer URL is {}", member.peer_urls.join(","));

@@ -10,8 +10,8 @@ use crate::connection::Endpoints;
 
 /// Time for which a disagreement must last. A former leader steps down, and a change of the
 /// membership spreads, within a few election timeouts.
-const SETTLING_TIME: Duration = Duration::from_secs(5);
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+pub const SETTLING_TIME: Duration = Duration::from_secs(5);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The only kind of split that an election or a change of the membership cannot explain.
 pub const DIFFERENT_CLUSTERS: &str = "different-clusters";
