@@ -163,3 +163,13 @@ fn errors_about_root_have_remedies() {
     assert_fails("role show root", "built in");
     assert!(!member.err("role show other").1.contains("built in"));
 }
+
+#[test]
+fn empty_prefix_grants_and_revokes_all_keys() {
+    let member = Single::start(&[]);
+    member.ok("role add reader");
+    member.ok("role grant reader read '' --prefix");
+    assert!(member.ok("role show reader").ends_with("all\n"));
+    member.ok("role revoke reader '' --prefix");
+    assert!(!member.ok("role show reader").contains("all"));
+}

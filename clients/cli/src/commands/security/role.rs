@@ -86,14 +86,16 @@ struct RangeArgs {
 }
 
 impl RangeArgs {
-    /// Returns the exclusive end of the range that starts at `key`. An empty end selects only
-    /// `key`.
-    fn range_end(&self, key: &str) -> Vec<u8> {
-        match &self.to {
+    /// Returns the start and the exclusive end of the range. An empty end selects only `key`.
+    fn range(&self, key: &str) -> (Vec<u8>, Vec<u8>) {
+        let end = match &self.to {
             Some(end) => end.clone().into(),
             None if self.prefix => tenure_client::end_of_prefix(key.as_bytes()).to_vec(),
             None => Vec::new(),
-        }
+        };
+        // No key is empty, so the least one is a zero byte.
+        let start = if key.is_empty() && !end.is_empty() { "\0" } else { key };
+        (start.into(), end)
     }
 }
 
@@ -203,15 +205,16 @@ impl Role {
                 print_line("removed")
             }
             Role::Grant(Keys { role, permission, key, extent, endpoints }) => {
-                let range_end = extent.range_end(&key);
+                let (key, range_end) = extent.range(&key);
                 let users = endpoints.client()?.users();
-                let permission = new_permission(permission.into(), key.into(), range_end);
+                let permission = new_permission(permission.into(), key, range_end);
                 grant_permission(&users, &role, permission).await?;
                 print_line("granted")
             }
             Role::Revoke(RevokeArgs { role, key, extent, endpoints }) => {
-                let range_end = extent.range_end(&key).into();
-                let revoke = AuthRoleRevokePermissionRequest { role, key: key.into(), range_end };
+                let (key, range_end) = extent.range(&key);
+                let revoke =
+                    AuthRoleRevokePermissionRequest { role, key: key.into(), range_end: range_end.into() };
                 endpoints.client()?.users().revoke_permission(revoke).await?;
                 print_line("revoked")
             }
