@@ -11,8 +11,7 @@ use tenure_proto::tenure::v1::{
 
 use super::keys::{Keys, Timer};
 use super::state::{self, Candidates, State};
-use super::validate;
-use super::{Elections, header};
+use super::{Elections, header, quorum, validate};
 use crate::guard;
 use crate::key::key_after;
 use crate::primitives::{Failure, Primitives};
@@ -57,7 +56,11 @@ impl<P: Primitives> Elections<P> {
         if request.detail {
             response.candidates = state.candidates.iter().map(|candidate| candidate.value.clone()).collect();
             for candidate in &mut response.candidates {
-                let reason = state.policy.eligibility.reason(candidate);
+                let lacks_rank = state.policy.has_quorum()
+                    && !quorum::can_report(candidate)
+                    && !reports.includes(candidate);
+                let unranked = lacks_rank.then(|| "has no rank function or --rank-command".to_owned());
+                let reason = state.policy.eligibility.reason(candidate).or(unranked);
                 candidate.ineligible_reason = reason.unwrap_or_default();
                 candidate.report_missing = response.awaits_reports && !reports.includes(candidate);
             }

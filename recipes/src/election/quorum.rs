@@ -112,10 +112,8 @@ impl<'a> Reports<'a> {
 
     /// Says who is missing, if the others could not form the quorum after the loss of `leader`.
     pub fn describe_shortage(&self, leader: &Candidate) -> Option<String> {
-        // The libraries track their candidacies, and report only through a rank function.
         let others = self.reported.iter().chain(&self.silent).filter(|one| one.id != leader.id);
-        let (able, fixed): (Vec<&Candidate>, Vec<_>) =
-            others.partition(|one| one.live_rank || one.acquisition_id == 0);
+        let (able, fixed): (Vec<&Candidate>, Vec<_>) = others.partition(|one| can_report(one));
 
         let count = ids(&able).len();
         (count < self.quorum).then(|| {
@@ -147,6 +145,12 @@ impl<'a> Reports<'a> {
     fn standing(&self) -> BTreeSet<&'a str> {
         ids(self.reported.iter().chain(&self.silent).chain(&self.ineligible))
     }
+}
+
+/// Returns whether a candidate can report a final rank. The libraries track their candidacies, and report
+/// only through a rank function.
+pub(super) fn can_report(candidate: &Candidate) -> bool {
+    candidate.live_rank || candidate.acquisition_id == 0
 }
 
 fn none_from(ids: &BTreeSet<&str>, cause: &str) -> String {

@@ -210,7 +210,9 @@ pub(super) fn switch_over(state: &State, request: &TransferRequest) -> Verdict<T
 /// Returns why a switchover to `target` might stop the leader for nothing.
 fn objection(state: &State, target: &Candidate) -> Option<Reason> {
     let leader = state.last_leader();
-    if !state.reports().is_attainable(leader.filter(|leader| leader.stands_again)) {
+    if leader
+        .is_some_and(|leader| !leader.stands_again && state.reports().describe_shortage(leader).is_some())
+    {
         return Some(Reason::QuorumNeedsLeader);
     }
 

@@ -28,6 +28,7 @@ const PASS_EPOCHS: &str = "start or repair the missing candidates; if they have 
     `tenure policy election {} --replicas ID,... --after-epoch N` with the greatest that any has seen";
 const REPAIR_REPLICAS: &str = "see `tenure why {}` and the candidates' logs; if their data is lost, follow \
     \"Lost replicas\" in docs/elect-a-primary.md";
+const REPAIR_CANDIDATES: &str = "start an eligible candidate, or see `tenure why {}` for the reasons";
 const STOP_DUPLICATE: &str = "unless it has just restarted, stop one of them; two databases with one ID can \
     acknowledge a commit that a failover loses";
 const END_PREEMPTION: &str = "run `tenure policy election {} --preemption never`, and use `tenure transfer`";
@@ -167,8 +168,9 @@ impl Election {
             return Some(problem(predicate).with_remedy(LIST_REPLICAS));
         }
         if self.candidates.iter().all(|candidate| eligibility.reason(candidate).is_some()) {
-            return (is_overdue || !self.is_pausing)
-                .then(|| problem("has no leader, because no candidate can be elected"));
+            return (is_overdue || !self.is_pausing).then(|| {
+                problem("has no leader, because no candidate can be elected").with_remedy(REPAIR_CANDIDATES)
+            });
         }
         is_overdue.then(|| {
             problem("has no leader, although a candidate waits")

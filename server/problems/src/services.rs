@@ -9,6 +9,8 @@ use tenure_recipes::registry::{HostIndex, host_names, is_starting};
 
 /// Number of services that the problem of a host names.
 const NAMES_MAX: usize = 5;
+/// Remedy for a service that is down, but cannot be retired.
+const REPAIR: &str = "repair or start an instance; `tenure why {}` gives the reasons";
 
 #[derive(Default)]
 pub(super) struct Services {
@@ -27,6 +29,11 @@ struct Service {
     routable: usize,
     warnings: usize,
     starting: usize,
+    /// For each starting instance that fails its checks, the time since when. It is no problem yet while
+    /// others serve.
+    failing_starts: Vec<i64>,
+    /// It has an instance that is not lost.
+    is_in_use: bool,
     /// Drained or in maintenance on purpose.
     withdrawn: usize,
     /// Critical instances that were drained afterwards. That excuses them, but no outage.
@@ -106,6 +113,7 @@ impl Services {
 
         let service = self.services.entry(name.clone()).or_default();
         service.add_failures(name, record, now_unix_ms);
+        service.is_in_use |= !record.lost;
         // A failure lasts until its id has passed a check again.
         if record.never_passed && service.failing.contains_key(&registration.id) {
             return;
@@ -119,6 +127,7 @@ impl Services {
             service.withdrawn += 1;
         } else if is_starting && !is_failing {
             service.starting += 1;
+            service.failing_starts.extend((record.health() == Health::Critical).then_some(since_unix_ms));
         } else if is_failing {
             let failed = FailedInstance { hosts, since_unix_ms, is_lost };
             service.failing.insert(registration.id.clone(), failed);
@@ -216,10 +225,12 @@ impl Service {
         let traffic = || format!("{routable} of {instances} instances can receive traffic");
 
         let (code, predicate) = if routable == 0 && starting > 0 {
-            (
-                Code::ServiceDown,
-                format!("has no instance that can receive traffic: {starting} still starting"),
-            )
+            let state = match self.failing_starts.len() {
+                0 => format!("{starting} still starting"),
+                1 => "1 fails its checks".to_owned(),
+                failing => format!("{failing} fail their checks"),
+            };
+            (Code::ServiceDown, format!("has no instance that can receive traffic: {state}"))
         } else if routable == 0 && (has_failures || drained_failures > 0 || is_expected) {
             (Code::ServiceDown, "has no instance that can receive traffic".to_owned())
         } else if routable < min_available
@@ -235,7 +246,9 @@ impl Service {
         };
 
         let times = self.failing.values().map(|failed| failed.since_unix_ms);
-        Some(Problem::new(code, name, predicate).since(times.max().unwrap_or(0)))
+        let since_unix_ms = times.chain(self.failing_starts.iter().copied()).max().unwrap_or(0);
+        let remedy = if code == Code::ServiceDown && self.is_in_use { REPAIR } else { code.remedy() };
+        Some(Problem::new(code, name, predicate).since(since_unix_ms).with_remedy(remedy))
     }
 }
 

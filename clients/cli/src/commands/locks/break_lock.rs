@@ -10,7 +10,7 @@ use crate::commands::revocation::announce_wait;
 use crate::connection::Endpoints;
 use crate::failure::Failure;
 use crate::labels;
-use crate::output::print_line;
+use crate::output::{escape, print_line, problems, warn};
 
 const EXAMPLES: &str = "\
 Revokes only the grant with this fencing token, so a newer holder is never revoked by accident.
@@ -79,6 +79,12 @@ impl Break {
         let is_selected = self.session.is_none_or(|session| session == leader.session_id)
             && self.owner.as_ref().is_none_or(|owner| *owner == leader.id);
         if term.token == *token && is_selected {
+            // The warning must not keep an operator from deposing a leader.
+            let problems = problems::of_name(client, name).await.unwrap_or_default();
+            for problem in problems.iter().filter(|problem| problem.code == "election-degraded") {
+                warn(&escape(&problem.message));
+            }
+
             let by = format!("by {}", labels::operator());
             let note = if self.reason.is_empty() { by } else { format!("{} ({by})", self.reason) };
             let request =
