@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_proto::mvccpb::KeyValue;
-use tenure_proto::tenure::v1::set_instance_request::Change;
+use tenure_proto::tenure::v1::set_instance_request::{Change, Condition};
 use tenure_proto::tenure::v1::set_instance_response::Outcome;
 use tenure_proto::tenure::v1::{
     EndProtectionRequest, EndProtectionResponse, Instance, InstanceRecord, ServicePolicy, SetInstanceRequest,
@@ -71,7 +71,10 @@ impl<P: Primitives> Registry<P> {
         let current = stored.instance(*alive);
 
         let mut record = stored.record.clone();
-        self.apply_change(&mut record, change);
+        let keeps_own_drain = request.for_host && record.drain.as_ref().is_some_and(|drain| drain.own);
+        if !keeps_own_drain {
+            self.apply_change(&mut record, change, request.for_host);
+        }
         // Checked before `if_revision`, so that the retry of a committed request succeeds.
         let is_unchanged = record == stored.record;
         // Such an undrain is written even so, because a drain for this revision may still arrive.
@@ -79,8 +82,7 @@ impl<P: Primitives> Registry<P> {
         if is_unchanged && !is_fence {
             return Ok(Attempt::Done(response_with_instance(revision, Outcome::Set, current)));
         }
-        // An `if_revision` of 0 makes the change unconditional.
-        if !is_unchanged && request.if_revision != 0 && request.if_revision != stored.kv.mod_revision {
+        if !is_unchanged && !meets_condition(stored, request) {
             return Ok(Attempt::Done(response_with_instance(revision, Outcome::Changed, current)));
         }
 
@@ -155,11 +157,14 @@ impl<P: Primitives> Registry<P> {
         }
 
         let not_registered = || Attempt::Done(set_instance_response(revision, Outcome::NotRegistered));
-        // `if_revision` refers to the instance's record, which no longer exists.
-        if request.if_revision != 0 {
+        // A condition refers to the instance's record, which no longer exists.
+        if request.if_revision != 0 || request.condition.is_some() {
             return Ok(not_registered());
         }
-        let Some(saved) = saved else { return Ok(not_registered()) };
+        let is_own = |saved: &KeyValue| overrides::decode(saved).drain.is_some_and(|drain| drain.own);
+        let Some(saved) = saved.filter(|saved| !(request.for_host && is_own(saved))) else {
+            return Ok(not_registered());
+        };
         let Some(remaining) = overrides::lift(&saved, change) else { return Ok(not_registered()) };
 
         // The key stays even if it is empty now, so that a retry has the same outcome.
@@ -173,9 +178,11 @@ impl<P: Primitives> Registry<P> {
 
     /// Applies the requested change to the record. A drain that is already in progress keeps its
     /// deadline.
-    fn apply_change(&self, record: &mut InstanceRecord, change: &Change) {
+    fn apply_change(&self, record: &mut InstanceRecord, change: &Change, for_host: bool) {
         match change {
-            Change::Drain(requested) => drain::begin(&mut record.drain, requested, self.now_unix_ms()),
+            Change::Drain(requested) => {
+                drain::begin(&mut record.drain, requested, for_host, self.now_unix_ms())
+            }
             Change::Undrain(_) => record.drain = None,
             Change::Maintenance(enabled) => record.maintenance = *enabled,
             // A weight above the maximum removes the override.
@@ -378,6 +385,15 @@ impl<P: Primitives> Registry<P> {
         // An empty read yields the current revision for the header.
         let (revision, []) = read_keys(&self.primitives, []).await?;
         Ok(EndProtectionResponse { header: response_header(revision), ended: was_active })
+    }
+}
+
+/// Returns whether the instance meets the request's condition, if that has one.
+fn meets_condition(stored: &StoredInstance, request: &SetInstanceRequest) -> bool {
+    let drain_since_unix_ms = stored.record.drain.as_ref().map_or(0, |drain| drain.since_unix_ms);
+    match request.condition {
+        Some(seen) => seen == Condition { incarnation: stored.incarnation(), drain_since_unix_ms },
+        None => [0, stored.kv.mod_revision].contains(&request.if_revision),
     }
 }
 

@@ -17,15 +17,17 @@ const DEFAULT_DEADLINE_S: i64 = 300;
 
 /// Starts a drain, unless the same one is in progress. Replaces a different drain, except that a
 /// persistent drain yields only to another persistent one.
-pub fn begin(drain: &mut Option<Drain>, request: &Drain, unix_ms: i64) {
+pub fn begin(drain: &mut Option<Drain>, request: &Drain, for_host: bool, unix_ms: i64) {
     // A process that drains itself before it exits must not cut an operator's drain short.
     if drain.as_ref().is_some_and(|active| active.persistent && !request.persistent) {
         return;
     }
 
     let deadline_s = if request.deadline_s > 0 { request.deadline_s } else { DEFAULT_DEADLINE_S };
+    // A drain that ends by itself would return the instance to a host that is still drained.
+    let own = !for_host && request.persistent && request.host.is_empty() && request.end() != End::Return;
     // Compare without the start time, so that a retry does not restart the drain.
-    let requested = Drain { deadline_s, over: false, since_unix_ms: 0, ..request.clone() };
+    let requested = Drain { deadline_s, own, over: false, since_unix_ms: 0, ..request.clone() };
     let active = drain.as_ref().map(|drain| Drain { since_unix_ms: 0, ..drain.clone() });
     if active.as_ref() != Some(&requested) {
         *drain = Some(Drain { since_unix_ms: unix_ms, ..requested });

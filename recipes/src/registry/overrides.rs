@@ -31,7 +31,7 @@ pub(super) fn from_record(record: &InstanceRecord) -> InstanceOverrides {
     }
 }
 
-fn decode(kv: &KeyValue) -> InstanceOverrides {
+pub(super) fn decode(kv: &KeyValue) -> InstanceOverrides {
     InstanceOverrides::decode(kv.value.clone()).unwrap_or_default()
 }
 

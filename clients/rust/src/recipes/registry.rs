@@ -86,7 +86,7 @@ impl Registry {
 fn drain_request(service: String, id: String, drain: Drain) -> SetInstanceRequest {
     // No instance has this revision, so the first response gives the current one.
     let if_revision = 1;
-    SetInstanceRequest { service, id, change: Some(Change::Drain(drain)), force: false, if_revision }
+    SetInstanceRequest { service, id, change: Some(Change::Drain(drain)), if_revision, ..Default::default() }
 }
 
 /// Sends a drain for the instance's current revision, so that a late copy has no effect. Fails if

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use tenure_proto::tenure::v1::drain::End;
 use tenure_proto::tenure::v1::register_response::Outcome;
-use tenure_proto::tenure::v1::set_instance_request::Change;
+use tenure_proto::tenure::v1::set_instance_request::{Change, Condition};
 use tenure_proto::tenure::v1::watch_instances_response::removal::Reason;
 use tenure_proto::tenure::v1::{
     DeregisterRequest, Drain, EndProtectionRequest, Health, Instance, ListServicesRequest, RegisterRequest,
@@ -538,8 +538,13 @@ fn undrain_defeats_a_pending_drain() {
     let send = |change, if_revision| {
         let registry = fixture.registry.clone();
         let service = SERVICE.into();
-        let request =
-            SetInstanceRequest { service, id: "0".into(), change: Some(change), force: false, if_revision };
+        let request = SetInstanceRequest {
+            service,
+            id: "0".into(),
+            change: Some(change),
+            if_revision,
+            ..Default::default()
+        };
         run(async move { registry.set_instance(request).await.unwrap() })
     };
 
@@ -547,6 +552,34 @@ fn undrain_defeats_a_pending_drain() {
     assert_eq!(send(Change::Undrain(true), 1).outcome(), Set);
     assert_eq!(send(drain(60, End::StayOut), revision).outcome(), Changed);
     assert_eq!(fixture.routable(), 1);
+}
+
+#[test]
+fn condition_compares_the_incarnation_and_the_drain_instead_of_the_revision() {
+    use set_instance_response::Outcome::{Changed, Set};
+    let mut fixture = Fixture::new();
+    fixture.populate(1);
+    let seen = fixture.set("0", drain(60, End::StayOut), false).instance.unwrap();
+    fixture.set("0", Change::Weight(7), false);
+
+    let incarnation = seen.registration.unwrap().incarnation;
+    let since_unix_ms = seen.drain.unwrap().since_unix_ms;
+    let undrain = |incarnation, drain_since_unix_ms| {
+        let registry = fixture.registry.clone();
+        let request = SetInstanceRequest {
+            service: SERVICE.into(),
+            id: "0".into(),
+            change: Some(Change::Undrain(true)),
+            if_revision: seen.mod_revision,
+            condition: Some(Condition { incarnation, drain_since_unix_ms }),
+            ..Default::default()
+        };
+        run(async move { registry.set_instance(request).await.unwrap() }).outcome()
+    };
+
+    assert_eq!(undrain(incarnation + 1, since_unix_ms), Changed);
+    assert_eq!(undrain(incarnation, since_unix_ms + 1), Changed);
+    assert_eq!(undrain(incarnation, since_unix_ms), Set);
 }
 
 #[test]

@@ -132,7 +132,7 @@ impl Fixture {
             id: id.into(),
             change: Some(change),
             force,
-            if_revision: 0,
+            ..Default::default()
         };
 
         let registry = self.registry.clone();

@@ -110,7 +110,13 @@ impl Call {
                     _ => Change::Weight(65_534 + rng.below(3) as u32),
                 };
                 let force = rng.below(2) == 0;
-                Call::Set(SetInstanceRequest { service, id, change: Some(change), force, if_revision: 0 })
+                Call::Set(SetInstanceRequest {
+                    service,
+                    id,
+                    change: Some(change),
+                    force,
+                    ..Default::default()
+                })
             }
             19 => Call::EndProtection,
             _ => Call::Project(rng.below(3)),

@@ -250,6 +250,8 @@ impl Reference {
 
         match change {
             Change::Drain(wanted) => {
+                let wanted =
+                    &Drain { own: wanted.persistent && wanted.end() != End::Return, ..wanted.clone() };
                 let is_outranked =
                     entry.drain.as_ref().is_some_and(|drain| drain.persistent && !wanted.persistent);
                 if entry.drain.as_ref() != Some(wanted) && !is_outranked {

@@ -227,8 +227,8 @@ async fn set_instance(context: &Context, service: &str, host: usize, change: Cha
         service: service.into(),
         id,
         change: Some(change),
-        force: false,
         if_revision: 1,
+        ..Default::default()
     };
     let Some(current) = admin.set_instance(request.clone()).await?.instance else { return Ok(false) };
 

@@ -1,9 +1,9 @@
 //! Changes to one instance, which `drain`, `undrain`, `maintenance` and `deregister` share.
 
 use tenure_client::Client;
-use tenure_client::proto::tenure::v1::SetInstanceRequest;
 use tenure_client::proto::tenure::v1::set_instance_request::Change;
 use tenure_client::proto::tenure::v1::set_instance_response::Outcome;
+use tenure_client::proto::tenure::v1::{Instance, SetInstanceRequest};
 
 use crate::connection::Endpoints;
 use crate::failure::Failure;
@@ -17,22 +17,16 @@ pub async fn update_instance(
     change: Change,
     force: bool,
 ) -> Result<(), Failure> {
-    apply_change(&endpoints.client()?, service, id, change, force).await?;
+    let request = SetInstanceRequest { service, id, change: Some(change), force, ..Default::default() };
+    apply_change(&endpoints.client()?, request).await?;
     print_line("done")
 }
 
-/// Applies `change` like [`update_instance`], but prints only warnings.
-pub async fn apply_change(
-    client: &Client,
-    service: String,
-    id: String,
-    change: Change,
-    force: bool,
-) -> Result<(), Failure> {
-    let instance = format!("{id} of {service}");
-    let not_found = not_found(&service, &id);
-    let resumes_traffic = matches!(change, Change::Undrain(_) | Change::Maintenance(false));
-    let request = SetInstanceRequest { service, id, change: Some(change), force, if_revision: 0 };
+/// Sends a change and returns the resulting instance. Prints only warnings.
+pub async fn apply_change(client: &Client, request: SetInstanceRequest) -> Result<Instance, Failure> {
+    let instance = format!("{} of {}", request.id, request.service);
+    let not_found = not_found(&request.service, &request.id);
+    let resumes_traffic = matches!(request.change, Some(Change::Undrain(_) | Change::Maintenance(false)));
     let response = client.admin().set_instance(request).await?;
 
     match response.outcome() {
@@ -41,7 +35,7 @@ pub async fn apply_change(
             if resumes_traffic && !updated.routable {
                 warn(&format!("{instance} still receives no traffic; `tenure why SERVICE` gives the reason"));
             }
-            Ok(())
+            Ok(updated)
         }
         Outcome::NotRegistered => Err(Failure::failed(not_found)),
         Outcome::MinAvailable => {

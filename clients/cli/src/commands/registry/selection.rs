@@ -5,9 +5,8 @@ use std::collections::BTreeSet;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use tenure_client::{Client, Error};
-use tenure_proto::tenure::v1::drain::End;
 use tenure_proto::tenure::v1::set_instance_request::Change;
-use tenure_proto::tenure::v1::{Drain, Registration, SetHostDrainRequest};
+use tenure_proto::tenure::v1::{Drain, Registration, SetHostDrainRequest, SetInstanceRequest};
 use tenure_recipes::registry::normalize_host;
 use tonic::Code;
 
@@ -53,16 +52,13 @@ impl Selection {
             print_line(&format!("{} stays drained until `tenure undrain`", escape(&host)))?;
         }
 
-        let (mut found, others) = self.find(&client, &host).await?;
+        let (found, others) = self.find(&client, &host).await?;
         if found.is_empty() && !keep {
             return Err(Failure::failed(format!("{}, or pass --keep if it is absent", not_found(&host))));
         } else if found.is_empty() {
             warn(&not_found(&host));
         }
         warn_of_neighbours(&found, &others);
-        if keep {
-            omit_own_drains(&mut found, &host);
-        }
 
         let change = |instance: &Placed| {
             let is_covered = keep && instance.names.contains(&host);
@@ -99,13 +95,9 @@ impl Selection {
             print_line(&format!("ended the kept drain of {}", escape(&host)))?;
         }
 
-        let (mut found, _) = self.find(&client, &host).await?;
+        let (found, _) = self.find(&client, &host).await?;
         if found.is_empty() && !was_kept {
             return Err(Failure::failed(not_found(&host)));
-        }
-
-        if was_kept {
-            omit_own_drains(&mut found, &host);
         }
 
         // A drain can be kept under another name of the host, or for more services than were named.
@@ -167,8 +159,16 @@ async fn update_all(
     let mut refused = 0;
     for instance in instances {
         let Registration { service, id, .. } = instance.registration.clone();
-        match apply_change(client, service, id, change(instance), force).await {
-            Ok(()) => print_line(&format!("{done} {}", escape(&name_of(instance))))?,
+        let change = Some(change(instance));
+        let request = SetInstanceRequest { service, id, change, force, for_host: true, ..Default::default() };
+        match apply_change(client, request).await {
+            Ok(updated) if updated.drain.as_ref().is_some_and(|drain| drain.own) => {
+                warn(&format!(
+                    "{} keeps its own drain, until `tenure undrain SERVICE ID`",
+                    name_of(instance)
+                ));
+            }
+            Ok(_) => print_line(&format!("{done} {}", escape(&name_of(instance))))?,
             Err(failure) if failure.had_no_response() => return Err(failure),
             Err(failure) => {
                 warn(&format!("{}: {}", name_of(instance), failure.message()));
@@ -182,17 +182,6 @@ async fn update_all(
         return Err(Failure::failed(format!("{refused} of {total} instances on {host} could not be {done}")));
     }
     Ok(())
-}
-
-/// Omits the instances that an operator has drained by their ID, for a reason that the end of the
-/// host's maintenance does not remove.
-fn omit_own_drains(instances: &mut Vec<Placed>, host: &String) {
-    let is_own = |drain: &Drain| drain.persistent && drain.host.is_empty() && drain.end() != End::Return;
-    let has_own =
-        |instance: &mut Placed| instance.names.contains(host) && instance.drain.as_ref().is_some_and(is_own);
-    for instance in instances.extract_if(.., has_own) {
-        warn(&format!("{} keeps its own drain, until `tenure undrain SERVICE ID`", name_of(&instance)));
-    }
 }
 
 /// Warns of instances that keep their traffic although they share a host with a selected one, as

@@ -62,16 +62,20 @@ fn kept_drain_lasts_through_absence_and_ends_without_instances() {
 }
 
 #[test]
-fn own_drain_of_an_instance_outlasts_the_kept_drain_of_its_host() {
+fn own_drain_of_an_instance_outlasts_the_drain_of_its_host() {
     let registry = Registry::start();
     let _running = registry.spawn("register web --id a --host 203.0.113.9 --port 80");
     registry.wait_for("web", "id", "a");
 
     registry.ok("drain web a --reason corrupt");
-    registry.ok("drain --host 203.0.113.9 --keep --reason disk");
-    registry.ok("undrain --host 203.0.113.9");
-    let instance = registry.instance("web");
-    assert_eq!((&instance["routable"], &instance["drainReason"]), (&json!(false), &json!("corrupt")));
+    for drain in ["drain --host 203.0.113.9 --keep --reason disk", "drain --host 203.0.113.9"] {
+        registry.ok(drain);
+        assert!(
+            printed(&registry.run("undrain --host 203.0.113.9")).contains("a of web keeps its own drain")
+        );
+        let instance = registry.instance("web");
+        assert_eq!((&instance["routable"], &instance["drainReason"]), (&json!(false), &json!("corrupt")));
+    }
 }
 
 #[test]

@@ -312,7 +312,7 @@ const (
 	SetInstanceResponse_NOT_REGISTERED SetInstanceResponse_Outcome = 2
 	// Too few instances would stay routable; `routable` is the number of the others.
 	SetInstanceResponse_MIN_AVAILABLE SetInstanceResponse_Outcome = 3
-	// The instance's revision is no longer `if_revision`.
+	// The instance no longer meets `if_revision` or `condition`.
 	SetInstanceResponse_CHANGED SetInstanceResponse_Outcome = 4
 )
 
@@ -871,7 +871,10 @@ type Drain struct {
 	Persistent bool `protobuf:"varint,6,opt,name=persistent,proto3" json:"persistent,omitempty"`
 	// The host whose kept drain this is. Such a drain does not belong to the instance's id: after a
 	// restart, it applies only if the host is still drained.
-	Host          string `protobuf:"bytes,7,opt,name=host,proto3" json:"host,omitempty"`
+	Host string `protobuf:"bytes,7,opt,name=host,proto3" json:"host,omitempty"`
+	// An operator has drained the instance by its id, so a change `for_host` leaves it alone. Set by
+	// the registry only.
+	Own           bool `protobuf:"varint,8,opt,name=own,proto3" json:"own,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -953,6 +956,13 @@ func (x *Drain) GetHost() string {
 		return x.Host
 	}
 	return ""
+}
+
+func (x *Drain) GetOwn() bool {
+	if x != nil {
+		return x.Own
+	}
+	return false
 }
 
 type RegisterRequest struct {
@@ -1476,7 +1486,13 @@ type SetInstanceRequest struct {
 	// Apply only if the instance's `mod_revision` is this; 0: always. No instance has the revision 1,
 	// so that value only asks for the current one. An undrain with it raises the revision of an
 	// instance that is not drained, so that a delayed drain fails.
-	IfRevision    int64 `protobuf:"varint,8,opt,name=if_revision,json=ifRevision,proto3" json:"if_revision,omitempty"`
+	IfRevision int64 `protobuf:"varint,8,opt,name=if_revision,json=ifRevision,proto3" json:"if_revision,omitempty"`
+	// Apply only if the instance is still like this, whatever its health and note. Takes the place of
+	// `if_revision`.
+	Condition *SetInstanceRequest_Condition `protobuf:"bytes,9,opt,name=condition,proto3" json:"condition,omitempty"`
+	// The change is part of starting or ending the drain of a host. An instance whose drain is `own`
+	// stays as it is, with the outcome SET.
+	ForHost       bool `protobuf:"varint,10,opt,name=for_host,json=forHost,proto3" json:"for_host,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1580,6 +1596,20 @@ func (x *SetInstanceRequest) GetIfRevision() int64 {
 		return x.IfRevision
 	}
 	return 0
+}
+
+func (x *SetInstanceRequest) GetCondition() *SetInstanceRequest_Condition {
+	if x != nil {
+		return x.Condition
+	}
+	return nil
+}
+
+func (x *SetInstanceRequest) GetForHost() bool {
+	if x != nil {
+		return x.ForHost
+	}
+	return false
 }
 
 type isSetInstanceRequest_Change interface {
@@ -4086,6 +4116,60 @@ func (x *Tombstone) GetByOperator() bool {
 	return false
 }
 
+// What an operator has seen of the instance.
+type SetInstanceRequest_Condition struct {
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Incarnation int64                  `protobuf:"varint,1,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
+	// `since_unix_ms` of its drain; 0: it had none.
+	DrainSinceUnixMs int64 `protobuf:"varint,2,opt,name=drain_since_unix_ms,json=drainSinceUnixMs,proto3" json:"drain_since_unix_ms,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
+}
+
+func (x *SetInstanceRequest_Condition) Reset() {
+	*x = SetInstanceRequest_Condition{}
+	mi := &file_tenure_v1_registry_proto_msgTypes[45]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetInstanceRequest_Condition) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetInstanceRequest_Condition) ProtoMessage() {}
+
+func (x *SetInstanceRequest_Condition) ProtoReflect() protoreflect.Message {
+	mi := &file_tenure_v1_registry_proto_msgTypes[45]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetInstanceRequest_Condition.ProtoReflect.Descriptor instead.
+func (*SetInstanceRequest_Condition) Descriptor() ([]byte, []int) {
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{12, 0}
+}
+
+func (x *SetInstanceRequest_Condition) GetIncarnation() int64 {
+	if x != nil {
+		return x.Incarnation
+	}
+	return 0
+}
+
+func (x *SetInstanceRequest_Condition) GetDrainSinceUnixMs() int64 {
+	if x != nil {
+		return x.DrainSinceUnixMs
+	}
+	return 0
+}
+
 type WatchInstancesResponse_SnapshotPart struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Instances     []*Instance            `protobuf:"bytes,1,rep,name=instances,proto3" json:"instances,omitempty"`
@@ -4095,7 +4179,7 @@ type WatchInstancesResponse_SnapshotPart struct {
 
 func (x *WatchInstancesResponse_SnapshotPart) Reset() {
 	*x = WatchInstancesResponse_SnapshotPart{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[46]
+	mi := &file_tenure_v1_registry_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4107,7 +4191,7 @@ func (x *WatchInstancesResponse_SnapshotPart) String() string {
 func (*WatchInstancesResponse_SnapshotPart) ProtoMessage() {}
 
 func (x *WatchInstancesResponse_SnapshotPart) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[46]
+	mi := &file_tenure_v1_registry_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4140,7 +4224,7 @@ type WatchInstancesResponse_SnapshotEnd struct {
 
 func (x *WatchInstancesResponse_SnapshotEnd) Reset() {
 	*x = WatchInstancesResponse_SnapshotEnd{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[47]
+	mi := &file_tenure_v1_registry_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4152,7 +4236,7 @@ func (x *WatchInstancesResponse_SnapshotEnd) String() string {
 func (*WatchInstancesResponse_SnapshotEnd) ProtoMessage() {}
 
 func (x *WatchInstancesResponse_SnapshotEnd) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[47]
+	mi := &file_tenure_v1_registry_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4188,7 +4272,7 @@ type WatchInstancesResponse_Delta struct {
 
 func (x *WatchInstancesResponse_Delta) Reset() {
 	*x = WatchInstancesResponse_Delta{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[48]
+	mi := &file_tenure_v1_registry_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4200,7 +4284,7 @@ func (x *WatchInstancesResponse_Delta) String() string {
 func (*WatchInstancesResponse_Delta) ProtoMessage() {}
 
 func (x *WatchInstancesResponse_Delta) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[48]
+	mi := &file_tenure_v1_registry_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4247,7 +4331,7 @@ type WatchInstancesResponse_Bookmark struct {
 
 func (x *WatchInstancesResponse_Bookmark) Reset() {
 	*x = WatchInstancesResponse_Bookmark{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[49]
+	mi := &file_tenure_v1_registry_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4259,7 +4343,7 @@ func (x *WatchInstancesResponse_Bookmark) String() string {
 func (*WatchInstancesResponse_Bookmark) ProtoMessage() {}
 
 func (x *WatchInstancesResponse_Bookmark) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[49]
+	mi := &file_tenure_v1_registry_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4292,7 +4376,7 @@ type WatchInstancesResponse_Reset struct {
 
 func (x *WatchInstancesResponse_Reset) Reset() {
 	*x = WatchInstancesResponse_Reset{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[50]
+	mi := &file_tenure_v1_registry_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4304,7 +4388,7 @@ func (x *WatchInstancesResponse_Reset) String() string {
 func (*WatchInstancesResponse_Reset) ProtoMessage() {}
 
 func (x *WatchInstancesResponse_Reset) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[50]
+	mi := &file_tenure_v1_registry_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4338,7 +4422,7 @@ type WatchInstancesResponse_Removal struct {
 
 func (x *WatchInstancesResponse_Removal) Reset() {
 	*x = WatchInstancesResponse_Removal{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[51]
+	mi := &file_tenure_v1_registry_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4350,7 +4434,7 @@ func (x *WatchInstancesResponse_Removal) String() string {
 func (*WatchInstancesResponse_Removal) ProtoMessage() {}
 
 func (x *WatchInstancesResponse_Removal) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[51]
+	mi := &file_tenure_v1_registry_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4399,7 +4483,7 @@ type HealthCheck_Tls struct {
 
 func (x *HealthCheck_Tls) Reset() {
 	*x = HealthCheck_Tls{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[53]
+	mi := &file_tenure_v1_registry_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4411,7 +4495,7 @@ func (x *HealthCheck_Tls) String() string {
 func (*HealthCheck_Tls) ProtoMessage() {}
 
 func (x *HealthCheck_Tls) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[53]
+	mi := &file_tenure_v1_registry_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4453,7 +4537,7 @@ type Projection_Naming struct {
 
 func (x *Projection_Naming) Reset() {
 	*x = Projection_Naming{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[54]
+	mi := &file_tenure_v1_registry_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4465,7 +4549,7 @@ func (x *Projection_Naming) String() string {
 func (*Projection_Naming) ProtoMessage() {}
 
 func (x *Projection_Naming) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[54]
+	mi := &file_tenure_v1_registry_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4506,7 +4590,7 @@ type Projection_SkyDns struct {
 
 func (x *Projection_SkyDns) Reset() {
 	*x = Projection_SkyDns{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[55]
+	mi := &file_tenure_v1_registry_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4518,7 +4602,7 @@ func (x *Projection_SkyDns) String() string {
 func (*Projection_SkyDns) ProtoMessage() {}
 
 func (x *Projection_SkyDns) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[55]
+	mi := &file_tenure_v1_registry_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4599,7 +4683,7 @@ const file_tenure_v1_registry_proto_rawDesc = "" +
 	"\x05lease\x18\v \x01(\x03R\x05lease\x12/\n" +
 	"\x14health_since_unix_ms\x18\f \x01(\x03R\x11healthSinceUnixMs\x12\x16\n" +
 	"\x06absent\x18\r \x01(\bR\x06absent\x12\x14\n" +
-	"\x05hosts\x18\x0e \x03(\tR\x05hosts\"\x91\x02\n" +
+	"\x05hosts\x18\x0e \x03(\tR\x05hosts\"\xa3\x02\n" +
 	"\x05Drain\x12\x1d\n" +
 	"\n" +
 	"deadline_s\x18\x01 \x01(\x03R\tdeadlineS\x124\n" +
@@ -4610,7 +4694,8 @@ const file_tenure_v1_registry_proto_rawDesc = "" +
 	"\n" +
 	"persistent\x18\x06 \x01(\bR\n" +
 	"persistent\x12\x12\n" +
-	"\x04host\x18\a \x01(\tR\x04host\"/\n" +
+	"\x04host\x18\a \x01(\tR\x04host\x12\x10\n" +
+	"\x03own\x18\b \x01(\bR\x03own\"/\n" +
 	"\x03End\x12\f\n" +
 	"\bSTAY_OUT\x10\x00\x12\n" +
 	"\n" +
@@ -4670,7 +4755,7 @@ const file_tenure_v1_registry_proto_rawDesc = "" +
 	"\vUNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fDEREGISTERED\x10\x01\x12\x0e\n" +
 	"\n" +
-	"SUPERSEDED\x10\x02\"\x91\x02\n" +
+	"SUPERSEDED\x10\x02\"\xdf\x03\n" +
 	"\x12SetInstanceRequest\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x126\n" +
@@ -4680,7 +4765,13 @@ const file_tenure_v1_registry_proto_rawDesc = "" +
 	"\x06weight\x18\x06 \x01(\rH\x00R\x06weight\x12\x14\n" +
 	"\x05force\x18\a \x01(\bR\x05force\x12\x1f\n" +
 	"\vif_revision\x18\b \x01(\x03R\n" +
-	"ifRevisionB\b\n" +
+	"ifRevision\x12S\n" +
+	"\tcondition\x18\t \x01(\v25.tenure.client.tenure.v1.SetInstanceRequest.ConditionR\tcondition\x12\x19\n" +
+	"\bfor_host\x18\n" +
+	" \x01(\bR\aforHost\x1a\\\n" +
+	"\tCondition\x12 \n" +
+	"\vincarnation\x18\x01 \x01(\x03R\vincarnation\x12-\n" +
+	"\x13drain_since_unix_ms\x18\x02 \x01(\x03R\x10drainSinceUnixMsB\b\n" +
 	"\x06change\"\xdd\x02\n" +
 	"\x13SetInstanceResponse\x12B\n" +
 	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\x12N\n" +
@@ -4940,7 +5031,7 @@ func file_tenure_v1_registry_proto_rawDescGZIP() []byte {
 }
 
 var file_tenure_v1_registry_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
-var file_tenure_v1_registry_proto_msgTypes = make([]protoimpl.MessageInfo, 56)
+var file_tenure_v1_registry_proto_msgTypes = make([]protoimpl.MessageInfo, 57)
 var file_tenure_v1_registry_proto_goTypes = []any{
 	(Health)(0),                                 // 0: tenure.client.tenure.v1.Health
 	(Drain_End)(0),                              // 1: tenure.client.tenure.v1.Drain.End
@@ -4995,18 +5086,19 @@ var file_tenure_v1_registry_proto_goTypes = []any{
 	(*InstanceOverrides)(nil),                   // 50: tenure.client.tenure.v1.InstanceOverrides
 	(*Tombstone)(nil),                           // 51: tenure.client.tenure.v1.Tombstone
 	nil,                                         // 52: tenure.client.tenure.v1.Registration.LabelsEntry
-	nil,                                         // 53: tenure.client.tenure.v1.InstanceSelector.LabelsEntry
-	(*WatchInstancesResponse_SnapshotPart)(nil), // 54: tenure.client.tenure.v1.WatchInstancesResponse.SnapshotPart
-	(*WatchInstancesResponse_SnapshotEnd)(nil),  // 55: tenure.client.tenure.v1.WatchInstancesResponse.SnapshotEnd
-	(*WatchInstancesResponse_Delta)(nil),        // 56: tenure.client.tenure.v1.WatchInstancesResponse.Delta
-	(*WatchInstancesResponse_Bookmark)(nil),     // 57: tenure.client.tenure.v1.WatchInstancesResponse.Bookmark
-	(*WatchInstancesResponse_Reset)(nil),        // 58: tenure.client.tenure.v1.WatchInstancesResponse.Reset
-	(*WatchInstancesResponse_Removal)(nil),      // 59: tenure.client.tenure.v1.WatchInstancesResponse.Removal
-	nil,                                         // 60: tenure.client.tenure.v1.HealthCheck.HeadersEntry
-	(*HealthCheck_Tls)(nil),                     // 61: tenure.client.tenure.v1.HealthCheck.Tls
-	(*Projection_Naming)(nil),                   // 62: tenure.client.tenure.v1.Projection.Naming
-	(*Projection_SkyDns)(nil),                   // 63: tenure.client.tenure.v1.Projection.SkyDns
-	(*etcd.ResponseHeader)(nil),                 // 64: tenure.client.etcdserverpb.ResponseHeader
+	(*SetInstanceRequest_Condition)(nil),        // 53: tenure.client.tenure.v1.SetInstanceRequest.Condition
+	nil,                                         // 54: tenure.client.tenure.v1.InstanceSelector.LabelsEntry
+	(*WatchInstancesResponse_SnapshotPart)(nil), // 55: tenure.client.tenure.v1.WatchInstancesResponse.SnapshotPart
+	(*WatchInstancesResponse_SnapshotEnd)(nil),  // 56: tenure.client.tenure.v1.WatchInstancesResponse.SnapshotEnd
+	(*WatchInstancesResponse_Delta)(nil),        // 57: tenure.client.tenure.v1.WatchInstancesResponse.Delta
+	(*WatchInstancesResponse_Bookmark)(nil),     // 58: tenure.client.tenure.v1.WatchInstancesResponse.Bookmark
+	(*WatchInstancesResponse_Reset)(nil),        // 59: tenure.client.tenure.v1.WatchInstancesResponse.Reset
+	(*WatchInstancesResponse_Removal)(nil),      // 60: tenure.client.tenure.v1.WatchInstancesResponse.Removal
+	nil,                                         // 61: tenure.client.tenure.v1.HealthCheck.HeadersEntry
+	(*HealthCheck_Tls)(nil),                     // 62: tenure.client.tenure.v1.HealthCheck.Tls
+	(*Projection_Naming)(nil),                   // 63: tenure.client.tenure.v1.Projection.Naming
+	(*Projection_SkyDns)(nil),                   // 64: tenure.client.tenure.v1.Projection.SkyDns
+	(*etcd.ResponseHeader)(nil),                 // 65: tenure.client.etcdserverpb.ResponseHeader
 }
 var file_tenure_v1_registry_proto_depIdxs = []int32{
 	8,  // 0: tenure.client.tenure.v1.Registration.endpoints:type_name -> tenure.client.tenure.v1.Endpoint
@@ -5017,74 +5109,75 @@ var file_tenure_v1_registry_proto_depIdxs = []int32{
 	1,  // 5: tenure.client.tenure.v1.Drain.end:type_name -> tenure.client.tenure.v1.Drain.End
 	9,  // 6: tenure.client.tenure.v1.RegisterRequest.registration:type_name -> tenure.client.tenure.v1.Registration
 	0,  // 7: tenure.client.tenure.v1.RegisterRequest.health:type_name -> tenure.client.tenure.v1.Health
-	64, // 8: tenure.client.tenure.v1.RegisterResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	65, // 8: tenure.client.tenure.v1.RegisterResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	2,  // 9: tenure.client.tenure.v1.RegisterResponse.outcome:type_name -> tenure.client.tenure.v1.RegisterResponse.Outcome
 	10, // 10: tenure.client.tenure.v1.RegisterResponse.instance:type_name -> tenure.client.tenure.v1.Instance
 	0,  // 11: tenure.client.tenure.v1.Heartbeat.health:type_name -> tenure.client.tenure.v1.Health
 	14, // 12: tenure.client.tenure.v1.HeartbeatRequest.heartbeats:type_name -> tenure.client.tenure.v1.Heartbeat
-	64, // 13: tenure.client.tenure.v1.HeartbeatResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	65, // 13: tenure.client.tenure.v1.HeartbeatResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	17, // 14: tenure.client.tenure.v1.HeartbeatResponse.results:type_name -> tenure.client.tenure.v1.HeartbeatResult
 	3,  // 15: tenure.client.tenure.v1.HeartbeatResult.outcome:type_name -> tenure.client.tenure.v1.HeartbeatResult.Outcome
 	0,  // 16: tenure.client.tenure.v1.HeartbeatResult.health:type_name -> tenure.client.tenure.v1.Health
-	64, // 17: tenure.client.tenure.v1.DeregisterResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	65, // 17: tenure.client.tenure.v1.DeregisterResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	4,  // 18: tenure.client.tenure.v1.DeregisterResponse.outcome:type_name -> tenure.client.tenure.v1.DeregisterResponse.Outcome
 	11, // 19: tenure.client.tenure.v1.SetInstanceRequest.drain:type_name -> tenure.client.tenure.v1.Drain
-	64, // 20: tenure.client.tenure.v1.SetInstanceResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	5,  // 21: tenure.client.tenure.v1.SetInstanceResponse.outcome:type_name -> tenure.client.tenure.v1.SetInstanceResponse.Outcome
-	10, // 22: tenure.client.tenure.v1.SetInstanceResponse.instance:type_name -> tenure.client.tenure.v1.Instance
-	64, // 23: tenure.client.tenure.v1.SetHostDrainResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	64, // 24: tenure.client.tenure.v1.ListHostDrainsResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	22, // 25: tenure.client.tenure.v1.ListHostDrainsResponse.drains:type_name -> tenure.client.tenure.v1.HostDrain
-	53, // 26: tenure.client.tenure.v1.InstanceSelector.labels:type_name -> tenure.client.tenure.v1.InstanceSelector.LabelsEntry
-	0,  // 27: tenure.client.tenure.v1.InstanceSelector.healths:type_name -> tenure.client.tenure.v1.Health
-	28, // 28: tenure.client.tenure.v1.LookupRequest.services:type_name -> tenure.client.tenure.v1.ServiceRange
-	27, // 29: tenure.client.tenure.v1.LookupRequest.selector:type_name -> tenure.client.tenure.v1.InstanceSelector
-	30, // 30: tenure.client.tenure.v1.LookupRequest.after:type_name -> tenure.client.tenure.v1.InstancePlace
-	64, // 31: tenure.client.tenure.v1.LookupResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	10, // 32: tenure.client.tenure.v1.LookupResponse.instances:type_name -> tenure.client.tenure.v1.Instance
-	30, // 33: tenure.client.tenure.v1.LookupResponse.next:type_name -> tenure.client.tenure.v1.InstancePlace
-	32, // 34: tenure.client.tenure.v1.LookupResponse.protections:type_name -> tenure.client.tenure.v1.ProtectedService
-	41, // 35: tenure.client.tenure.v1.ProtectedService.protection:type_name -> tenure.client.tenure.v1.Protection
-	28, // 36: tenure.client.tenure.v1.WatchInstancesRequest.services:type_name -> tenure.client.tenure.v1.ServiceRange
-	27, // 37: tenure.client.tenure.v1.WatchInstancesRequest.selector:type_name -> tenure.client.tenure.v1.InstanceSelector
-	64, // 38: tenure.client.tenure.v1.WatchInstancesResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	54, // 39: tenure.client.tenure.v1.WatchInstancesResponse.snapshot_part:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.SnapshotPart
-	55, // 40: tenure.client.tenure.v1.WatchInstancesResponse.snapshot_end:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.SnapshotEnd
-	56, // 41: tenure.client.tenure.v1.WatchInstancesResponse.delta:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Delta
-	57, // 42: tenure.client.tenure.v1.WatchInstancesResponse.bookmark:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Bookmark
-	58, // 43: tenure.client.tenure.v1.WatchInstancesResponse.reset:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Reset
-	40, // 44: tenure.client.tenure.v1.ServicePolicy.projections:type_name -> tenure.client.tenure.v1.Projection
-	36, // 45: tenure.client.tenure.v1.ServicePolicy.check:type_name -> tenure.client.tenure.v1.HealthCheck
-	60, // 46: tenure.client.tenure.v1.HealthCheck.headers:type_name -> tenure.client.tenure.v1.HealthCheck.HeadersEntry
-	61, // 47: tenure.client.tenure.v1.HealthCheck.tls:type_name -> tenure.client.tenure.v1.HealthCheck.Tls
-	64, // 48: tenure.client.tenure.v1.InspectChecksResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	39, // 49: tenure.client.tenure.v1.InspectChecksResponse.checks:type_name -> tenure.client.tenure.v1.LatestCheck
-	0,  // 50: tenure.client.tenure.v1.LatestCheck.health:type_name -> tenure.client.tenure.v1.Health
-	62, // 51: tenure.client.tenure.v1.Projection.naming:type_name -> tenure.client.tenure.v1.Projection.Naming
-	63, // 52: tenure.client.tenure.v1.Projection.skydns:type_name -> tenure.client.tenure.v1.Projection.SkyDns
-	35, // 53: tenure.client.tenure.v1.Service.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
-	41, // 54: tenure.client.tenure.v1.Service.protection:type_name -> tenure.client.tenure.v1.Protection
-	64, // 55: tenure.client.tenure.v1.ListServicesResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	42, // 56: tenure.client.tenure.v1.ListServicesResponse.services:type_name -> tenure.client.tenure.v1.Service
-	35, // 57: tenure.client.tenure.v1.SetServicePolicyRequest.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
-	64, // 58: tenure.client.tenure.v1.SetServicePolicyResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	7,  // 59: tenure.client.tenure.v1.SetServicePolicyResponse.outcome:type_name -> tenure.client.tenure.v1.SetServicePolicyResponse.Outcome
-	35, // 60: tenure.client.tenure.v1.SetServicePolicyResponse.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
-	64, // 61: tenure.client.tenure.v1.EndProtectionResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	9,  // 62: tenure.client.tenure.v1.InstanceRecord.registration:type_name -> tenure.client.tenure.v1.Registration
-	0,  // 63: tenure.client.tenure.v1.InstanceRecord.health:type_name -> tenure.client.tenure.v1.Health
-	11, // 64: tenure.client.tenure.v1.InstanceRecord.drain:type_name -> tenure.client.tenure.v1.Drain
-	40, // 65: tenure.client.tenure.v1.InstanceRecord.projections:type_name -> tenure.client.tenure.v1.Projection
-	11, // 66: tenure.client.tenure.v1.InstanceOverrides.drain:type_name -> tenure.client.tenure.v1.Drain
-	10, // 67: tenure.client.tenure.v1.WatchInstancesResponse.SnapshotPart.instances:type_name -> tenure.client.tenure.v1.Instance
-	10, // 68: tenure.client.tenure.v1.WatchInstancesResponse.Delta.upserts:type_name -> tenure.client.tenure.v1.Instance
-	59, // 69: tenure.client.tenure.v1.WatchInstancesResponse.Delta.removals:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Removal
-	6,  // 70: tenure.client.tenure.v1.WatchInstancesResponse.Removal.reason:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Removal.Reason
-	71, // [71:71] is the sub-list for method output_type
-	71, // [71:71] is the sub-list for method input_type
-	71, // [71:71] is the sub-list for extension type_name
-	71, // [71:71] is the sub-list for extension extendee
-	0,  // [0:71] is the sub-list for field type_name
+	53, // 20: tenure.client.tenure.v1.SetInstanceRequest.condition:type_name -> tenure.client.tenure.v1.SetInstanceRequest.Condition
+	65, // 21: tenure.client.tenure.v1.SetInstanceResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	5,  // 22: tenure.client.tenure.v1.SetInstanceResponse.outcome:type_name -> tenure.client.tenure.v1.SetInstanceResponse.Outcome
+	10, // 23: tenure.client.tenure.v1.SetInstanceResponse.instance:type_name -> tenure.client.tenure.v1.Instance
+	65, // 24: tenure.client.tenure.v1.SetHostDrainResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	65, // 25: tenure.client.tenure.v1.ListHostDrainsResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	22, // 26: tenure.client.tenure.v1.ListHostDrainsResponse.drains:type_name -> tenure.client.tenure.v1.HostDrain
+	54, // 27: tenure.client.tenure.v1.InstanceSelector.labels:type_name -> tenure.client.tenure.v1.InstanceSelector.LabelsEntry
+	0,  // 28: tenure.client.tenure.v1.InstanceSelector.healths:type_name -> tenure.client.tenure.v1.Health
+	28, // 29: tenure.client.tenure.v1.LookupRequest.services:type_name -> tenure.client.tenure.v1.ServiceRange
+	27, // 30: tenure.client.tenure.v1.LookupRequest.selector:type_name -> tenure.client.tenure.v1.InstanceSelector
+	30, // 31: tenure.client.tenure.v1.LookupRequest.after:type_name -> tenure.client.tenure.v1.InstancePlace
+	65, // 32: tenure.client.tenure.v1.LookupResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	10, // 33: tenure.client.tenure.v1.LookupResponse.instances:type_name -> tenure.client.tenure.v1.Instance
+	30, // 34: tenure.client.tenure.v1.LookupResponse.next:type_name -> tenure.client.tenure.v1.InstancePlace
+	32, // 35: tenure.client.tenure.v1.LookupResponse.protections:type_name -> tenure.client.tenure.v1.ProtectedService
+	41, // 36: tenure.client.tenure.v1.ProtectedService.protection:type_name -> tenure.client.tenure.v1.Protection
+	28, // 37: tenure.client.tenure.v1.WatchInstancesRequest.services:type_name -> tenure.client.tenure.v1.ServiceRange
+	27, // 38: tenure.client.tenure.v1.WatchInstancesRequest.selector:type_name -> tenure.client.tenure.v1.InstanceSelector
+	65, // 39: tenure.client.tenure.v1.WatchInstancesResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	55, // 40: tenure.client.tenure.v1.WatchInstancesResponse.snapshot_part:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.SnapshotPart
+	56, // 41: tenure.client.tenure.v1.WatchInstancesResponse.snapshot_end:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.SnapshotEnd
+	57, // 42: tenure.client.tenure.v1.WatchInstancesResponse.delta:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Delta
+	58, // 43: tenure.client.tenure.v1.WatchInstancesResponse.bookmark:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Bookmark
+	59, // 44: tenure.client.tenure.v1.WatchInstancesResponse.reset:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Reset
+	40, // 45: tenure.client.tenure.v1.ServicePolicy.projections:type_name -> tenure.client.tenure.v1.Projection
+	36, // 46: tenure.client.tenure.v1.ServicePolicy.check:type_name -> tenure.client.tenure.v1.HealthCheck
+	61, // 47: tenure.client.tenure.v1.HealthCheck.headers:type_name -> tenure.client.tenure.v1.HealthCheck.HeadersEntry
+	62, // 48: tenure.client.tenure.v1.HealthCheck.tls:type_name -> tenure.client.tenure.v1.HealthCheck.Tls
+	65, // 49: tenure.client.tenure.v1.InspectChecksResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	39, // 50: tenure.client.tenure.v1.InspectChecksResponse.checks:type_name -> tenure.client.tenure.v1.LatestCheck
+	0,  // 51: tenure.client.tenure.v1.LatestCheck.health:type_name -> tenure.client.tenure.v1.Health
+	63, // 52: tenure.client.tenure.v1.Projection.naming:type_name -> tenure.client.tenure.v1.Projection.Naming
+	64, // 53: tenure.client.tenure.v1.Projection.skydns:type_name -> tenure.client.tenure.v1.Projection.SkyDns
+	35, // 54: tenure.client.tenure.v1.Service.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
+	41, // 55: tenure.client.tenure.v1.Service.protection:type_name -> tenure.client.tenure.v1.Protection
+	65, // 56: tenure.client.tenure.v1.ListServicesResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	42, // 57: tenure.client.tenure.v1.ListServicesResponse.services:type_name -> tenure.client.tenure.v1.Service
+	35, // 58: tenure.client.tenure.v1.SetServicePolicyRequest.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
+	65, // 59: tenure.client.tenure.v1.SetServicePolicyResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	7,  // 60: tenure.client.tenure.v1.SetServicePolicyResponse.outcome:type_name -> tenure.client.tenure.v1.SetServicePolicyResponse.Outcome
+	35, // 61: tenure.client.tenure.v1.SetServicePolicyResponse.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
+	65, // 62: tenure.client.tenure.v1.EndProtectionResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	9,  // 63: tenure.client.tenure.v1.InstanceRecord.registration:type_name -> tenure.client.tenure.v1.Registration
+	0,  // 64: tenure.client.tenure.v1.InstanceRecord.health:type_name -> tenure.client.tenure.v1.Health
+	11, // 65: tenure.client.tenure.v1.InstanceRecord.drain:type_name -> tenure.client.tenure.v1.Drain
+	40, // 66: tenure.client.tenure.v1.InstanceRecord.projections:type_name -> tenure.client.tenure.v1.Projection
+	11, // 67: tenure.client.tenure.v1.InstanceOverrides.drain:type_name -> tenure.client.tenure.v1.Drain
+	10, // 68: tenure.client.tenure.v1.WatchInstancesResponse.SnapshotPart.instances:type_name -> tenure.client.tenure.v1.Instance
+	10, // 69: tenure.client.tenure.v1.WatchInstancesResponse.Delta.upserts:type_name -> tenure.client.tenure.v1.Instance
+	60, // 70: tenure.client.tenure.v1.WatchInstancesResponse.Delta.removals:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Removal
+	6,  // 71: tenure.client.tenure.v1.WatchInstancesResponse.Removal.reason:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Removal.Reason
+	72, // [72:72] is the sub-list for method output_type
+	72, // [72:72] is the sub-list for method input_type
+	72, // [72:72] is the sub-list for extension type_name
+	72, // [72:72] is the sub-list for extension extendee
+	0,  // [0:72] is the sub-list for field type_name
 }
 
 func init() { file_tenure_v1_registry_proto_init() }
@@ -5127,7 +5220,7 @@ func file_tenure_v1_registry_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tenure_v1_registry_proto_rawDesc), len(file_tenure_v1_registry_proto_rawDesc)),
 			NumEnums:      8,
-			NumMessages:   56,
+			NumMessages:   57,
 			NumExtensions: 0,
 			NumServices:   0,
 		},
