@@ -16,6 +16,8 @@ if [ -n "${CONSOLE_PICTURES:-}" ]; then
   TENURE_CONSOLE=full alone clients/conformance/cluster.py run "$programs/tenured" node server/tests/console/pictures.mjs
   exit
 fi
-alone node --test server/tests/console/secured.mjs
-TENURE_CONSOLE=full TENURE_CHECK_NETWORKS=127.0.0.1/32 alone clients/conformance/cluster.py run "$programs/tenured" \
-  node --test --test-concurrency=1 server/tests/console/test.mjs
+alone node --test --test-concurrency=1 server/tests/console/{secured,users}.mjs
+for tests in test actions values states outages; do
+  TENURE_CONSOLE=full TENURE_CHECK_NETWORKS=127.0.0.1/32 alone clients/conformance/cluster.py run "$programs/tenured" \
+    node --test "server/tests/console/$tests.mjs"
+done

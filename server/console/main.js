@@ -9,11 +9,11 @@ import { sleep } from "./lib/follow.js";
 import { frame } from "./lib/frame.js";
 import { healthOf, outage } from "./lib/health.js";
 import { handleShortcut, keepingFocus } from "./lib/keyboard.js";
-import { empty, link, time, unbroken } from "./lib/parts.js";
+import { empty, link, listed, time, unbroken } from "./lib/parts.js";
 import { Permissions } from "./lib/permissions.js";
 import { followProblems, forgetProblems, problemsOf } from "./lib/problems.js";
 import { SearchField } from "./lib/search.js";
-import { messageOf, now, setClock } from "./lib/text.js";
+import { messageOf, setClock, stopClock } from "./lib/text.js";
 import { access } from "./pages/access.js";
 import { election, elections } from "./pages/elections.js";
 import { find, loadResults, search } from "./pages/find.js";
@@ -21,7 +21,7 @@ import { host, hosts } from "./pages/hosts.js";
 import { problemRow } from "./pages/issues.js";
 import { jobs } from "./pages/jobs.js";
 import { keys } from "./pages/keys.js";
-import { lock, locks } from "./pages/locks.js";
+import { job, lock, locks } from "./pages/locks.js";
 import { denied, loginForm } from "./pages/login.js";
 import { members } from "./pages/members.js";
 import { overview } from "./pages/overview.js";
@@ -39,7 +39,7 @@ import { session, sessions } from "./pages/sessions.js";
  * @property {Permissions} permissions
  * @property {Drafts} drafts
  * @property {URLSearchParams} query of the address
- * @property {() => import("./lib/health.js").Health | undefined} health undefined if the member's version does not report it
+ * @property {() => import("./lib/health.js").Health | undefined} health undefined before the first response
  * @property {() => void} redraw draws at once, after something that the reader did
  * @property {() => void} changed draws soon, after something that the cluster told
  * @property {() => void} refresh loads the page's data again at once
@@ -65,7 +65,7 @@ const PAGES = new Map([
   ["hosts", { title: "Hosts", all: hosts, one: host }],
   ["elections", { title: "Elections", all: elections, one: election, stored: "election" }],
   ["locks", { title: "Locks", all: locks, one: lock, stored: "lock" }],
-  ["jobs", { title: "Jobs", all: jobs, one: lock }],
+  ["jobs", { title: "Jobs", all: jobs, one: job }],
   ["sessions", { title: "Sessions", all: sessions, one: session, stored: "session" }],
   ["keys", { title: "Keys", all: keys, one: keys }],
   ["members", { title: "Members", all: members }],
@@ -104,9 +104,16 @@ let isContacted = false;
 /** Why no member answers, and why the page is not up to date; empty if all is well. */
 let silence = "";
 let trouble = "";
-/** When the page was last up to date. */
-let upToDate = 0;
-let hint = "";
+/** When the asked member last had a leader, and when the page's state was last confirmed. */
+let ledAt = 0;
+let confirmedAt = 0;
+/** Whether the page has not been loaded again since it stopped following the cluster. */
+let isOld = false;
+let settings = { actions: false, hint: "" };
+/** The member's latest statement of the user and its permissions, as JSON. */
+let identity = "";
+/** Why the user must log in. */
+let loginReason = "";
 let following = new AbortController();
 let monitoring = new AbortController();
 let nextDrawing = 0;
@@ -115,9 +122,13 @@ function redraw() {
   clearTimeout(nextDrawing);
   nextDrawing = 0;
 
+  isOld ||= Boolean(silence || trouble) || cluster.isLeaderless;
+  stopClock(isOld && phase === "loaded" ? confirmedAt : undefined);
+  actions.isAllowed = settings.actions && !isOld;
+
   const pages = [...PAGES].flatMap(([name, { title }]) => (title ? [{ name, title }] : []));
-  const main = [banners(), phase === "login" ? loginForm(cluster, open, redraw) : content()];
-  const about = { pages, current: place().kind, health, isSilent: silence !== "", user: cluster.user, logout, search: searchField.view() };
+  const main = [banners(), phase === "login" ? loginForm(cluster, loginReason, restart, redraw) : content()];
+  const about = { pages, current: place().kind, health, isSilent: silence !== "", user: cluster.user, logout: cluster.hasLogin && logout, search: searchField.view() };
   keepingFocus(() => draw(root, frame(about, main)));
   document.title = `${cluster.isLeaderless ? "No leader – " : ""}${phase === "login" ? "Log in" : page.title} – Tenure`;
 }
@@ -126,21 +137,28 @@ function changed() {
   const isFirst = phase !== "loaded";
   phase = "loaded";
   trouble = "";
-  upToDate = now();
+  isOld = false;
+  confirmedAt = ledAt;
   if (isFirst) redraw();
   else nextDrawing ||= setTimeout(redraw, DRAW_PAUSE);
 }
 
+/** Returns whether the page has stopped changing. Without a leader, some pages still follow what the member knows. */
+function isFrozen() {
+  return isOld && (Boolean(silence) || !cluster.isLeaderless || !page.worksWithoutLeader);
+}
+
 /** @returns {Child} */
 function banners() {
-  const isPaused = cluster.isLeaderless && !page.worksWithoutLeader;
-  const problem = silence || trouble || (isPaused && phase === "loaded" && "This page cannot be updated without a leader.");
-  const age = phase === "loaded" && [" It shows the state of ", time(upToDate), "."];
+  const problem = silence || trouble || (phase === "loaded" && isFrozen() && (cluster.isLeaderless ? "This page cannot be updated without a leader." : "This page is being loaded again."));
+  const age = phase === "loaded" && [" It shows the state of ", time(confirmedAt), "."];
+  const elsewhere = (/** @type {string} */ address) => h("a", { href: `${address}/ui/${location.hash}` }, address);
+  const alternatives = silence && cluster.alternatives.length > 0 && [" If the member that served this page was removed, the others refuse it. Open ", listed(cluster.alternatives, elsewhere), "."];
   return [
     !silence && health && !health.isLed && outage(health),
     // A stalled disk can keep the page itself from loading.
     health?.isLed && health.status.problem && h("p", { key: "fault", role: "alert", class: "banner bad" }, `${health.asked?.name} reports that ${health.status.problem}.`),
-    problem && h("p", { key: "trouble", role: "alert", class: "banner" }, problem, age),
+    problem && h("p", { key: "trouble", role: "alert", class: "banner" }, problem, age, alternatives),
   ];
 }
 
@@ -156,8 +174,9 @@ function content() {
     h("h1", {}, unbroken(page.title)),
     actions.outcome(),
     problems.length > 0 && h("ul", { key: "problems", class: "card rows issues" }, problems),
-    h("div", { key: `page ${openedAt}` }, phase === "loaded" ? page.view() : phase === "denied" ? denied(cluster, kind, name, Boolean(one)) : waiting()),
-    hint && h("footer", {}, hint),
+    !permissions.isRoot && kind !== "members" && h("p", { key: "partial", class: "quiet" }, `Partial view: only what ${cluster.user} may read is included.`),
+    h("div", { key: `page ${openedAt}`, class: isFrozen() && "frozen" }, phase === "loaded" ? page.view() : phase === "denied" ? denied(cluster, kind, name, Boolean(one)) : waiting()),
+    settings.hint && h("footer", {}, settings.hint),
   ];
 }
 
@@ -196,7 +215,7 @@ function open() {
 
   page = opened;
   openedAt = location.hash;
-  phase = "loading";
+  if (phase !== "login") phase = "loading";
   refresh();
   actions.close();
 }
@@ -213,9 +232,44 @@ function logout() {
   if (drafts.hasUnsaved && !confirm("Log out and discard your unsaved changes?")) return;
   drafts.discard(() => true);
   cluster.logout();
-  permissions.forget();
+  restart();
+}
+
+/** Starts again after a login or a logout. */
+function restart() {
+  identity = "";
+  followVisibility();
+  reopen("loading");
+}
+
+/**
+ * Drops all that was loaded with the former permissions.
+ *
+ * @param {"loading" | "login"} next
+ */
+function reopen(next) {
+  phase = next;
   forgetProblems();
   open();
+  searchField.close();
+}
+
+/**
+ * Follows the member's statement of who the user is and what it may do.
+ *
+ * @param {{user?: string, permissions?: import("./lib/permissions.js").Permission[], refusal?: string}} caller
+ */
+function identify(caller) {
+  const { user = "", refusal } = caller;
+  // The end of a login stays the reason, although its token is dropped.
+  if (!refusal || !loginReason || cluster.hasLogin) loginReason = refusal ?? "";
+  if (!user) cluster.logout();
+  if (JSON.stringify(caller) === identity) return;
+
+  identity = JSON.stringify(caller);
+  cluster.user = user;
+  permissions.granted = caller.permissions;
+  if (!refusal || phase !== "login") reopen(refusal ? "login" : "loading");
 }
 
 /**
@@ -230,7 +284,6 @@ async function follow(end) {
     const address = cluster.address;
     let pause = REFUSAL_PAUSE;
     try {
-      await prepare(signal);
       await followProblems(cluster, signal);
       if (cluster.isLeaderless && !page.worksWithoutLeader) return redraw();
       await page.follow(signal);
@@ -239,16 +292,15 @@ async function follow(end) {
       const kind = error instanceof Failure ? error.kind : "refused";
       trouble = kind === "refused" ? `Cannot load this page: ${messageOf(error).replace(/\.$/u, "")}.` : "";
       if (kind === "away") {
-        trouble = `${address} is unavailable (${messageOf(error)}); retrying.`;
+        trouble = `${address} cannot serve this page (${messageOf(error)}); retrying.`;
         cluster.moveOn(address);
         pause = RETRY_PAUSE;
       }
-      if (kind === "denied" || kind === "login") phase = kind;
+      if (kind === "denied") phase = kind;
       if (kind === "login") {
-        cluster.logout();
-        permissions.forget();
-        forgetProblems();
-        return redraw();
+        // The member's next statement gives the reason.
+        identity = "";
+        return reopen("login");
       }
       redraw();
     } finally {
@@ -259,27 +311,7 @@ async function follow(end) {
 }
 
 /**
- * Learns what this console and its user may do, and the other members' addresses.
- *
- * @param {AbortSignal} signal
- */
-async function prepare(signal) {
-  const settings = await cluster.document("settings", signal);
-  if (!settings) throw new Failure("it serves no console", "away");
-  actions.isAllowed = settings.actions;
-  hint = settings.hint;
-  cluster.know(settings.members);
-
-  if (settings.auth === false) {
-    cluster.logout();
-    permissions.forget();
-  } else {
-    await permissions.load(cluster, signal);
-  }
-}
-
-/**
- * Follows the state of the cluster, and restarts the page when the member or its leader comes or goes.
+ * Follows the state of the cluster and the user, and restarts the page when the member or its leader comes or goes.
  *
  * @param {AbortSignal} signal
  */
@@ -287,15 +319,22 @@ async function monitor(signal) {
   while (!signal.aborted) {
     const address = cluster.address;
     try {
-      const status = await cluster.document("status", signal);
-      if (status?.leader === null && (await moveToLedMember(signal))) {
+      const [status, latest] = await Promise.all(["status", "settings"].map((name) => cluster.document(name, signal)));
+      if (!status) throw new Error("it serves no console");
+      settings = latest;
+      cluster.know(latest.members);
+      if (latest.caller) identify(latest.caller);
+      if (cluster.needsReload && !actions.isOpen && !drafts.hasUnsaved) return location.reload();
+
+      if (status.leader === null && (await moveToLedMember(signal))) {
         refresh();
         continue;
       }
-      health = status && healthOf(status);
-      if (status) setClock(status.unix_ms);
+      health = healthOf(status);
+      setClock(status.unix_ms);
+      ledAt = status.leaderless_since_unix_ms ?? status.unix_ms;
 
-      const isLeaderless = health?.isLed === false;
+      const isLeaderless = !health.isLed;
       const needsRestart = !isContacted || silence !== "" || isLeaderless !== cluster.isLeaderless;
       cluster.isLeaderless = isLeaderless;
       isContacted = true;
@@ -303,7 +342,7 @@ async function monitor(signal) {
       if (needsRestart) refresh();
     } catch (error) {
       if (signal.aborted) return;
-      silence = `${address} is unavailable (${messageOf(error)}); ${cluster.others.length > 0 ? "trying the next member" : "retrying"}.`;
+      silence = `This page cannot reach ${address} (${messageOf(error)}); ${cluster.others.length > 0 ? "trying the next member" : "retrying"}.`;
       cluster.moveOn(address);
     }
     redraw();

@@ -227,7 +227,10 @@ fn allow_origin(response: &mut Response<Body>, origin: HeaderValue) {
             "access-control-allow-headers",
             "accept, content-type, authorization, if-match, if-none-match, prefer, tenure-cluster-id, tenure-guard",
         ),
-        ("access-control-expose-headers", "etag, tenure-executed, tenure-retry, tenure-unknown-fields"),
+        (
+            "access-control-expose-headers",
+            "etag, tenure-executed, tenure-freshness, tenure-retry, tenure-unknown-fields",
+        ),
     ];
     for (name, value) in allowed {
         response.headers_mut().insert(HeaderName::from_static(name), HeaderValue::from_static(value));

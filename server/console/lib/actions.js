@@ -31,7 +31,7 @@ import { messageOf } from "./text.js";
 export const REASON = { name: "reason", label: "Reason", optional: true };
 
 export class Actions {
-  /** Whether this console may change anything. */
+  /** Whether this console may change anything, and the page is current. */
   isAllowed = false;
   /** @type {{place: string, action: Action, isBusy: boolean, failure?: string} | undefined} */
   #open;
@@ -42,6 +42,10 @@ export class Actions {
   /** @param {() => void} redraw */
   constructor(redraw) {
     this.#redraw = redraw;
+  }
+
+  get isOpen() {
+    return this.#open !== undefined;
   }
 
   /**
@@ -96,7 +100,7 @@ export class Actions {
       h("p", {}, action.says),
       fields,
       this.#open.failure && h("p", { role: "alert", class: "failed" }, this.#open.failure),
-      h("button", { class: action.isDestructive ? "danger" : "primary", "aria-disabled": String(isBusy) }, isBusy ? "Working…" : action.label),
+      this.isAllowed && h("button", { key: "submit", class: action.isDestructive ? "danger" : "primary", "aria-disabled": String(isBusy) }, isBusy ? "Working…" : action.label),
       h("button", { type: "button", "data-cancels": true, onclick: () => this.close() }, "Cancel"),
     );
   }
@@ -144,7 +148,7 @@ export class Actions {
    */
   async #run(action, values) {
     const open = this.#open;
-    if (!open || open.isBusy) return;
+    if (!open || open.isBusy || !this.isAllowed) return;
     open.isBusy = true;
     this.#redraw();
 
@@ -171,7 +175,7 @@ export class Actions {
  */
 export function failureOfChange(error) {
   if (!(error instanceof Failure)) return messageOf(error);
-  if (error.kind === "away") return `The outcome is unknown (${error.message}). Check the current state before you retry.`;
+  if (error.mayHaveRun) return `The outcome is unknown (${error.message}). Check the current state before you retry.`;
   return `The request was refused: ${error.message}.`;
 }
 

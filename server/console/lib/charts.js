@@ -97,6 +97,6 @@ export function timeline(periods, from, to) {
     });
     return [h("span", { class: "lane-name" }, lane), h("span", { class: "lane" }, spans)];
   });
-  const axis = h("span", { class: "axis" }, [clock(from), clock((from + to) / 2), "now"].map((text) => h("span", {}, text)));
+  const axis = h("span", { class: "axis" }, [from, (from + to) / 2, to].map((unixMs) => h("span", {}, clock(unixMs))));
   return h("div", { key: "timeline", class: "card timeline", role: "img", "aria-label": "Timeline of the table below" }, lanes, axis);
 }

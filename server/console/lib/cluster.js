@@ -12,10 +12,12 @@ export class Failure extends Error {
    * @param {string} message
    * @param {"away" | "login" | "denied" | "refused"} kind `away`: this member cannot answer, another one may; `denied`:
    * the user lacks a permission
+   * @param {boolean} [mayHaveRun]
    */
-  constructor(message, kind) {
+  constructor(message, kind, mayHaveRun = kind === "away") {
     super(message);
     this.kind = kind;
+    this.mayHaveRun = mayHaveRun;
   }
 }
 
@@ -25,8 +27,12 @@ export class Cluster {
   isLeaderless = false;
   /** Whether the page came from a member's own address, not through a proxy or a tunnel. */
   isDirect = false;
-  /** @type {{user: string, token: string}} */
-  #login = recall("login") ?? { user: "", token: "" };
+  /** The user that the member has identified by its login or certificate; empty if there is none. */
+  user = "";
+  /** @type {string} */
+  #token = recall("token") ?? "";
+  /** @type {string[] | undefined} the members at the page's start, to which its security policy allows requests */
+  #allowed;
   #own;
   /** @type {string[]} */
   #addresses;
@@ -37,9 +43,18 @@ export class Cluster {
     this.#addresses = [own];
   }
 
-  /** The user's name; empty without a login. */
-  get user() {
-    return this.#login.user;
+  get hasLogin() {
+    return this.#token !== "";
+  }
+
+  /** Whether a member has joined that this page can call only after a reload, and its own member can serve that. */
+  get needsReload() {
+    return this.address === this.#own && this.others.some((address) => !this.#allowed?.includes(address));
+  }
+
+  /** The addresses at which other members serve the console. */
+  get alternatives() {
+    return this.#addresses.filter((address) => address !== this.#own).sort();
   }
 
   /** The address of the member that is asked. */
@@ -59,12 +74,13 @@ export class Cluster {
    * @param {string[]} origins
    */
   know(origins) {
+    this.#allowed ??= origins;
     this.isDirect ||= origins.includes(this.#own);
     if (!this.isDirect) return;
 
     const scheme = new URL(this.#own).protocol;
     const others = origins.filter((origin) => new URL(origin).protocol === scheme);
-    this.#addresses = [...new Set([...this.#addresses, ...others])];
+    this.#addresses = [...new Set([...this.#addresses.filter((known) => known === this.#own || others.includes(known)), ...others])];
   }
 
   /**
@@ -87,15 +103,16 @@ export class Cluster {
    */
   async login(name, password) {
     this.logout();
-    const { token } = await this.call("/v3/auth/authenticate", { name, password });
-    this.#login = { user: name, token };
-    remember("login", this.#login);
+    this.#token = (await this.call("/v3/auth/authenticate", { name, password })).token;
+    this.user = name;
+    remember("token", this.#token);
   }
 
   /** Forgets the token. The server stores none, so there is nothing to revoke. */
   logout() {
-    this.#login = { user: "", token: "" };
-    remember("login", undefined);
+    this.#token = "";
+    this.user = "";
+    remember("token", undefined);
   }
 
   /**
@@ -122,7 +139,7 @@ export class Cluster {
    */
   async document(name, signal, address = this.address) {
     const limit = AbortSignal.any([signal, AbortSignal.timeout(DOCUMENT_PATIENCE)]);
-    const response = await fetch(`${address}/ui/${name}`, { signal: limit }).catch(rethrowAsAway);
+    const response = await fetch(`${address}/ui/${name}`, { headers: this.#credentials(), signal: limit }).catch(rethrowAsAway);
     if (response.status === 404) return undefined;
     if (!response.ok) throw await failureOf(response);
     return json(response);
@@ -144,11 +161,13 @@ export class Cluster {
    *
    * @param {string} path
    * @param {object[]} bodies the request's messages
-   * @param {AbortSignal} signal ends the stream
+   * @param {AbortSignal} [signal] ends the stream
+   * @param {(headers: Headers) => void} [onStart]
    * @returns {AsyncGenerator<any, void, void>}
    */
-  async *stream(path, bodies, signal) {
+  async *stream(path, bodies, signal, onStart) {
     const response = await this.#send(`${this.address}${path}`, bodies, signal);
+    onStart?.(response.headers);
     const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader();
     let rest = "";
     try {
@@ -169,18 +188,20 @@ export class Cluster {
     }
   }
 
+  /** @returns {Record<string, string>} */
+  #credentials() {
+    // A proxy may use `Authorization` for a login of its own.
+    return this.#token ? { [this.isDirect ? "authorization" : "grpc-metadata-token"]: this.#token } : {};
+  }
+
   /**
    * @param {string} address
    * @param {object[]} bodies
-   * @param {AbortSignal} signal
+   * @param {AbortSignal} [signal]
    * @returns {Promise<Response>}
    */
   async #send(address, bodies, signal) {
-    /** @type {Record<string, string>} */
-    const headers = { "content-type": "application/json", prefer: "handling=lenient" };
-    // A proxy may use `Authorization` for a login of its own.
-    if (this.#login.token) headers[this.isDirect ? "authorization" : "grpc-metadata-token"] = this.#login.token;
-
+    const headers = { "content-type": "application/json", prefer: "handling=lenient", ...this.#credentials() };
     const body = bodies.map((message) => JSON.stringify(message)).join("\n");
     const response = await fetch(address, { method: "POST", headers, body, signal }).catch(rethrowAsAway);
     if (!response.ok) throw await failureOf(response);
@@ -208,7 +229,7 @@ async function failureOf(response) {
   const text = (await response.text().catch(rethrowAsAway)).trim();
   try {
     const told = JSON.parse(text);
-    return refusal(typeof told.error === "object" ? told.error : told);
+    return refusal(typeof told.error === "object" ? told.error : { ...Object.fromEntries(response.headers), ...told });
   } catch {
     // Proxies answer with whole pages.
     const message = text && !text.startsWith("<") ? text : `HTTP status ${response.status}`;
@@ -227,22 +248,16 @@ function rethrowAsAway(error) {
   throw new Failure("no response", "away");
 }
 
-/** Codes of gRPC. */
-const INVALID_ARGUMENT = 3;
-const DEADLINE_EXCEEDED = 4;
+/** The gRPC code. */
 const PERMISSION_DENIED = 7;
-const UNAVAILABLE = 14;
-const UNAUTHENTICATED = 16;
 
 /**
- * @param {{code?: number, grpc_code?: number, message?: string}} error
+ * Classifies an error by the server's retry hints.
+ *
+ * @param {any} error
  * @returns {Failure}
  */
-function refusal({ code, grpc_code, message = "the request failed without an error message" }) {
-  const number = grpc_code ?? code;
-  const text = message.replace(/^(etcdserver|tenure): /u, "");
-  if (number === UNAVAILABLE || number === DEADLINE_EXCEEDED || text === "rpc not supported for learner") return new Failure(text, "away");
-  if (number === PERMISSION_DENIED) return new Failure(text, "denied");
-  const lacksLogin = number === INVALID_ARGUMENT && (text === "user name is empty" || text === "revision of auth store is old");
-  return new Failure(text, number === UNAUTHENTICATED || lacksLogin ? "login" : "refused");
+function refusal({ code, message = "the request failed without an error message", "tenure-retry": retry, "tenure-executed": executed }) {
+  const kind = retry === "login" ? "login" : code === PERMISSION_DENIED ? "denied" : retry === "never" || retry === "here" ? "refused" : "away";
+  return new Failure(message.replace(/^(etcdserver|tenure): /u, ""), kind, executed !== "no");
 }

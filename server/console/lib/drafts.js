@@ -10,6 +10,7 @@ import { recall, remember } from "./storage.js";
  * @property {string} revision of the version that is being edited; "0" for a new key
  * @property {string} original that version's value in base64
  * @property {string} text
+ * @property {import("./editable.js").Editable} [format] gives `text` its bytes, instead of `original`
  * @property {boolean} isDirty whether anything was typed
  */
 

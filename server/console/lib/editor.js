@@ -14,6 +14,13 @@ import { link } from "./parts.js";
 /** Unchanged lines that are shown around a change. */
 const CONTEXT_LINES = 3;
 
+/** @type {Record<string, import("./editable.js").Editable>} the formats that a new key can be given */
+const FORMATS = {
+  "Text with LF": { text: "", endings: ["\n"], hasBom: false, isEscaped: false },
+  "Text with CRLF": { text: "", endings: ["\r\n"], hasBom: false, isEscaped: false },
+  "Bytes as \\xNN": { text: "", endings: ["\n"], hasBom: false, isEscaped: true },
+};
+
 export class Editor {
   #context;
   #page;
@@ -69,6 +76,12 @@ export class Editor {
       event.preventDefault();
       void this.#save(draft, draft.revision);
     };
+    // A text area turns pasted line endings into `\n`.
+    const onpaste = (/** @type {ClipboardEvent} */ event) => {
+      const pasted = event.clipboardData?.getData("text/plain") ?? "";
+      if (this.#isNew && pasted.includes("\r")) this.#reformat(draft, { format: { ...editable(new TextEncoder().encode(pasted)), isEscaped: this.#format(draft).isEscaped } });
+    };
+    const { isAllowed } = this.#context.actions;
     const overwrite = (/** @type {string} */ revision) =>
       h("button", { type: "button", class: "destructive", "aria-disabled": String(this.#isBusy), onclick: () => this.#save(draft, revision) }, revision === "0" ? "Create it again" : `Overwrite revision ${revision}`);
     const field = { spellcheck: "false", autocomplete: "off", autocapitalize: "off", readonly: this.#isBusy };
@@ -76,14 +89,53 @@ export class Editor {
       "form",
       { key: `editor ${this.#isNew}`, class: "action editor", onsubmit },
       this.#isNew && h("label", { key: "key" }, "Key", h("input", { ...field, name: "name", required: true, value: draft.newKey, oninput: typed("newKey") })),
-      h("label", { key: "value" }, "Value", h("textarea", { ...field, name: "value", rows: this.#isNew ? 8 : 16, value: draft.text, oninput: typed("text") })),
+      h("label", { key: "value" }, "Value", h("textarea", { ...field, name: "value", rows: this.#isNew ? 8 : 16, value: draft.text, oninput: typed("text"), onpaste })),
+      this.#isNew && this.#formatFields(draft),
       h("p", { class: "quiet" }, this.#hint(draft)),
       this.#failure && h("p", { key: "failure", role: "alert", class: "failed" }, this.#failure),
       this.#conflict?.changes,
-      h("button", { key: "save", class: "primary", "aria-disabled": String(this.#isBusy) }, this.#isBusy ? "Saving…" : "Save"),
-      this.#conflict && overwrite(this.#conflict.revision),
+      isAllowed && h("button", { key: "save", class: "primary", "aria-disabled": String(this.#isBusy) }, this.#isBusy ? "Saving…" : "Save"),
+      isAllowed && this.#conflict && overwrite(this.#conflict.revision),
       h("button", { key: "discard", type: "button", "data-cancels": true, onclick: () => this.#discard(draft) }, "Discard"),
     );
+  }
+
+  /**
+   * Returns the fields that choose a new key's format, or load its value from a file.
+   *
+   * @param {Draft} draft
+   * @returns {Child}
+   */
+  #formatFields(draft) {
+    const { endings, isEscaped } = this.#format(draft);
+    const [chosen] = Object.entries(FORMATS).find(([, one]) => (isEscaped ? one.isEscaped : !one.isEscaped && endings.every((ending) => ending === one.endings[0]))) ?? [];
+    const options = [chosen ? [] : "Text with its own line endings", Object.keys(FORMATS)].flat().map((name, index) => h("option", { selected: chosen ? name === chosen : index === 0 }, name));
+    const choose = (/** @type {Event} */ event) => this.#reformat(draft, { format: FORMATS[/** @type {HTMLSelectElement} */ (event.currentTarget).value] });
+    const load = async (/** @type {Event} */ event) => {
+      const file = /** @type {HTMLInputElement} */ (event.currentTarget).files?.[0];
+      const format = file && editable(new Uint8Array(await file.arrayBuffer()));
+      if (format) this.#reformat(draft, { format, text: format.text });
+    };
+    return h(
+      "div",
+      { key: "format", class: "formats" },
+      h("label", {}, "Format", h("select", { value: chosen, onchange: choose }, options)),
+      h("label", {}, "Load from a file", h("input", { type: "file", onchange: load })),
+    );
+  }
+
+  /**
+   * @param {Draft} draft
+   * @param {Partial<Draft>} change
+   */
+  #reformat(draft, change) {
+    this.#context.drafts.change(draft, change);
+    this.#context.redraw();
+  }
+
+  /** @param {Draft} draft */
+  #format(draft) {
+    return draft.format ?? this.#original(draft);
   }
 
   /** @param {Draft} draft */
@@ -97,10 +149,11 @@ export class Editor {
    * @returns {string}
    */
   #hint(draft) {
-    if (this.#isNew) return "Creates the key unless it exists. In its name, %XX stands for one byte.";
-    const { endings, hasBom, isEscaped } = this.#original(draft);
+    const { endings, hasBom, isEscaped } = this.#format(draft);
+    const escapes = isEscaped ? " In the value, \\xNN stands for one byte, and \\\\ for a backslash." : "";
+    if (this.#isNew) return `Creates the key unless it exists. In its name, %XX stands for one byte.${escapes}`;
+
     const kept = ["lease", endings.some((ending) => ending !== "\n") && "line endings", hasBom && "byte order mark"].filter(Boolean);
-    const escapes = isEscaped ? " The value is not UTF-8 text: \\xNN stands for one byte, and \\\\ for a backslash." : "";
     return `Saves unless the key has changed since revision ${draft.revision}. It keeps its ${new Intl.ListFormat("en").format(kept.map(String))}.${escapes}`;
   }
 
@@ -125,24 +178,25 @@ export class Editor {
    * @param {string} revision
    */
   async #save(draft, revision) {
-    if (this.#isBusy) return;
     const { cluster, actions, redraw, refresh } = this.#context;
+    if (this.#isBusy || !actions.isAllowed) return;
+
     const name = parsed(draft.newKey ?? draft.page);
     const key = encode(name);
     this.#isBusy = true;
     redraw();
 
     try {
-      const value = encode(restored(this.#original(draft), draft.text));
+      const value = encode(restored(this.#format(draft), draft.text));
       const { succeeded, responses } = await cluster.call("/v3/kv/txn", {
         compare: [{ key, target: "MOD", mod_revision: revision }],
         success: [{ request_put: { key, value, ignore_lease: revision !== "0" } }],
         failure: [{ request_range: { key } }],
       });
 
-      // The same value can be there from an attempt whose response was lost.
+      // The same value can be there from an attempt whose response was lost. A key that was to be new may have a lease.
       const current = responses[0].response_range?.kvs?.[0];
-      if (succeeded || (current && (current.value ?? "") === value)) {
+      if (succeeded || (revision !== "0" && current && (current.value ?? "") === value)) {
         this.#close(draft);
         actions.report(`${legible(name)} was ${this.#isNew ? "created" : "saved"}.`);
         refresh();

@@ -1,7 +1,7 @@
 /** What surrounds every page: navigation, search, the state of the cluster, and the user. */
 
 import { h } from "./dom.js";
-import { quorumOf } from "./health.js";
+import { lacksQuorum } from "./health.js";
 import { state } from "./parts.js";
 import { currentReport } from "./problems.js";
 import { count, hex } from "./text.js";
@@ -30,7 +30,7 @@ const ICONS = {
  * @param {Health | undefined} about.health
  * @param {boolean} about.isSilent whether no member answers
  * @param {string} about.user
- * @param {() => void} about.logout
+ * @param {(() => void) | false} about.logout false without a login
  * @param {Child} about.search
  * @param {Child} content
  * @returns {Child[]}
@@ -49,7 +49,7 @@ export function frame({ pages, current, health, isSilent, user, logout, search }
       {},
       search,
       condition && h("a", { class: "pill", href: "#/" }, condition),
-      user && h("span", { class: "account" }, h("span", {}, user), h("button", { type: "button", onclick: logout }, "Log out")),
+      user && h("span", { class: "account" }, h("span", {}, user), logout && h("button", { type: "button", onclick: logout }, "Log out")),
     ),
     h("nav", { class: "pages", "aria-label": "Pages" }, links, h("p", {}, source?.map((line) => h("span", {}, line)))),
     h("main", { id: "main", tabindex: -1 }, content),
@@ -61,11 +61,11 @@ export function frame({ pages, current, health, isSilent, user, logout, search }
  * @returns {Child}
  */
 function clusterState(health) {
-  const { voters, reachable, needed } = quorumOf(health);
-  if (!health.isLed) return state("bad", reachable < needed ? "No quorum" : "No leader");
+  const { isLed, quorum } = health;
+  if (!isLed) return state("bad", lacksQuorum(health) ? "No quorum" : "No leader");
 
   const report = currentReport();
-  if (!report) return state(reachable < voters ? "doubtful" : "idle", `${reachable} of ${voters} members up`);
+  if (!report) return quorum && state(quorum.missing.length > 0 ? "doubtful" : "idle", `${quorum.reachable} of ${quorum.voters} members up`);
   const { problems, incomplete } = report;
   if (problems.length > 0) return state(problems[0].severity === "error" ? "bad" : "doubtful", count(problems.length, "problem"));
   return incomplete.length > 0 ? state("doubtful", "Check incomplete") : state("good", "No problems");

@@ -23,6 +23,7 @@ import { byName, hex } from "./text.js";
  * @property {Member[]} members
  * @property {Member} [asked]
  * @property {{member: string, id: string, alarm: string}[]} alarms
+ * @property {{voters: number, reachable: number, needed: number, missing: string[]}} [quorum] not stated by version 0.7.0
  * @property {boolean} isLed whether the asked member has a leader
  * @property {any} status the whole document
  */
@@ -45,7 +46,8 @@ export function healthOf(status) {
   members.sort((one, other) => byName(one.name, other.name));
 
   const alarms = status.alarms.map((/** @type {any} */ { member, alarm }) => ({ member: nameOf(members, member), id: member, alarm }));
-  return { members, asked: members.find(({ id }) => id === status.member), alarms, isLed: status.leader !== null, status };
+  const quorum = status.quorum && { ...status.quorum, reachable: status.quorum.voters - status.quorum.missing.length };
+  return { members, quorum, asked: members.find(({ id }) => id === status.member), alarms, isLed: status.leader !== null, status };
 }
 
 /**
@@ -92,15 +94,9 @@ export function quotaBar(share) {
   return h("span", { class: "bar", role: "img", "aria-label": `${Math.round(share * 100)}% of the quota` }, fill);
 }
 
-/**
- * Counts the voting members. An added one votes only after its start, but those of a new cluster count at once.
- *
- * @param {Health} health
- */
-export function quorumOf({ members, isLed }) {
-  const voters = members.filter(({ isLearner, hasStarted }) => !isLearner && (hasStarted || !isLed));
-  const missing = voters.filter(({ isReachable }) => !isReachable).map(({ name }) => name);
-  return { voters: voters.length, missing, reachable: voters.length - missing.length, needed: Math.floor(voters.length / 2) + 1 };
+/** @param {Health} health */
+export function lacksQuorum({ quorum }) {
+  return quorum !== undefined && quorum.reachable < quorum.needed;
 }
 
 /**
@@ -110,22 +106,24 @@ export function quorumOf({ members, isLed }) {
  * @returns {Child}
  */
 export function outage(health) {
-  const { voters, missing, reachable, needed } = quorumOf(health);
+  const { voters = 0, missing = [], reachable = 0, needed = 0 } = health.quorum ?? {};
   const { leaderless_since_unix_ms: since, problem } = health.status;
   const asked = health.asked?.name ?? "This member";
-  const lacksQuorum = reachable < needed;
 
-  const cause = lacksQuorum
-    ? `Only ${reachable} of ${voters} voting members can be reached from ${asked}; a quorum needs ${needed}. Unreachable: ${missing.join(", ")}.`
-    : `${reachable} of ${voters} voting members respond to ${asked}, which is a quorum. ${problem ? `However, ${problem}.` : "An election should end within seconds."}`;
-  const advice = lacksQuorum
-    ? `Start or reconnect ${needed - reachable} of the unreachable members. If they still run together, they may have a leader of their own.`
-    : "If this lasts, check the members' logs, disks and network.";
+  const cause = lacksQuorum(health)
+    ? [
+        `Only ${reachable} of ${voters} voting members can be reached from ${asked}; a quorum needs ${needed}. Unreachable: ${missing.map((id) => nameOf(health.members, id)).sort(byName).join(", ")}. `,
+        `Start or reconnect ${needed - reachable} of the unreachable members. If they still run together, they may have a leader of their own.`,
+      ]
+    : [
+        health.quorum && `${reachable} of ${voters} voting members respond to ${asked}, which is a quorum. ${problem ? `However, ${problem}.` : "An election should end within seconds."} `,
+        "If this lasts, check the members' logs, disks and network.",
+      ];
   return h(
     "div",
     { key: "outage", role: "alert", class: "banner bad" },
-    h("p", {}, h("strong", {}, lacksQuorum ? "No quorum: " : "", since ? [`${asked} has had no leader since `, time(since)] : `${asked} has no leader`, ".")),
-    h("p", {}, cause, " ", advice),
+    h("p", {}, h("strong", {}, lacksQuorum(health) && "No quorum: ", since ? [`${asked} has had no leader since `, time(since)] : `${asked} has no leader`, ".")),
+    h("p", {}, cause),
     h("p", {}, "Writes, locks, elections, session renewals and logins fail here. Services and keys are shown as this member last knew them."),
   );
 }

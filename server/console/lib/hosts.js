@@ -74,10 +74,9 @@ export function hostsOf({ services = [], locks = [], elections = [], drains = []
  * @returns {import("./problems.js").Condition}
  */
 export function hostCondition({ name, instances, lostTerms, drains }) {
-  const { good, doubtful, bad, idle } = countsOf(instances);
-  if (bad > 0) return condition("host", name, { kind: good + doubtful > 0 ? "doubtful" : "bad", text: `${bad} failing` });
-  const silent = instances.filter(({ stale, routable }) => stale && routable).length;
-  if (silent > 0) return condition("host", name, { kind: good + doubtful > silent ? "doubtful" : "bad", text: `${silent} silent` });
+  const { good, doubtful, silent, bad, idle } = countsOf(instances);
+  if (bad > 0) return condition("host", name, { kind: good + doubtful + silent > 0 ? "doubtful" : "bad", text: `${bad} failing` });
+  if (silent > 0) return condition("host", name, { kind: good + doubtful > 0 ? "doubtful" : "bad", text: `${silent} silent` });
   if (good + doubtful > 0) return condition("host", name, { kind: "good", text: "serving" });
   if (idle + drains.length > 0) return condition("host", name, { kind: "idle", text: instances.every(({ drain }) => drain) ? "drained" : "out of rotation" });
   return lostTerms.length > 0 ? { kind: "doubtful", text: "lost a term" } : { kind: "good", text: "active" };

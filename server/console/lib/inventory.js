@@ -1,6 +1,5 @@
 /** Loads services, elections and locks together, as far as permissions and the quorum allow. */
 
-import { Failure } from "./cluster.js";
 import { loadElections, loadLocks } from "./lists.js";
 import { loadServices } from "./registry.js";
 
@@ -13,22 +12,8 @@ import { loadServices } from "./registry.js";
  */
 export async function loadInventory(context, signal) {
   const isLed = !context.cluster.isLeaderless;
-  const lists = await Promise.all([
-    loadServices(context, signal).catch(unlessDenied),
-    isLed ? loadElections(context, signal).catch(unlessDenied) : undefined,
-    isLed ? loadLocks(context, signal).catch(unlessDenied) : undefined,
-  ]);
+  const lists = await Promise.all([loadServices(context, signal), isLed ? loadElections(context, signal) : undefined, isLed ? loadLocks(context, signal) : undefined]);
 
   const [services, elections, locks] = lists;
-  return { services: services?.items, elections: elections?.items, locks: locks?.items, isCut: lists.some((list) => list?.isCut) };
-}
-
-/**
- * Ignores a missing permission. The permissions of a user who is identified by a certificate are not known.
- *
- * @param {unknown} error
- */
-function unlessDenied(error) {
-  if (error instanceof Failure && error.kind === "denied") return undefined;
-  throw error;
+  return { services: services.items, elections: elections?.items, locks: locks?.items, isCut: lists.some((list) => list?.isCut) };
 }

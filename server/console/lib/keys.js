@@ -10,6 +10,11 @@
 export const EVERY_NAME = { name: "", isPrefix: true };
 /** Prefix of the server's own keys, which only its services write. */
 export const INTERNAL = "/_tenure/";
+/** All keys except the server's own. */
+export const USER_KEYS = [
+  { key: "AA==", range_end: encode(INTERNAL) },
+  { key: encode(after(new TextEncoder().encode(INTERNAL))), range_end: "AA==" },
+];
 
 const fatal = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
 

@@ -10,9 +10,10 @@ import { bytes, encode } from "./keys.js";
  * @typedef {{items: T[], isCut: boolean}} List `isCut`: there are more than a page loads
  */
 
-/** Responses that one list loads at most, for each prefix. */
-const PAGES_MAX = 20;
-const LOCKS_PER_PAGE = 1_000;
+/** Items after which a list loads no further page. */
+const ITEMS_MAX = 20_000;
+const KEYS_MAX = 100_000;
+const ITEMS_PER_PAGE = 1_000;
 const KEYS_PER_PAGE = 5_000;
 
 /**
@@ -25,18 +26,16 @@ const KEYS_PER_PAGE = 5_000;
 export async function loadPages(prefixes, page) {
   // Prefixes can overlap.
   const known = new Map();
-  let isCut = false;
   for (const prefix of prefixes) {
-    let after = "";
-    for (let number = 1; number <= PAGES_MAX; number++) {
+    for (let after = ""; ; ) {
       const [items = [], more] = await page(prefix, after);
       for (const item of items) known.set(item.name, item);
       if (!more || items.length === 0) break;
+      if (known.size >= ITEMS_MAX) return { items: [...known.values()], isCut: true };
       after = items.at(-1).name;
-      isCut ||= number === PAGES_MAX;
     }
   }
-  return { items: [...known.values()], isCut };
+  return { items: [...known.values()], isCut: false };
 }
 
 /**
@@ -65,7 +64,7 @@ export function loadLocks({ cluster, permissions }, signal, scopes = permissions
   return loadScopes(
     scopes,
     async (prefix, after) => {
-      const { locks, more } = await cluster.call("/v1/locks/list", { prefix, after, limit: LOCKS_PER_PAGE }, signal);
+      const { locks, more } = await cluster.call("/v1/locks/list", { prefix, after, limit: ITEMS_PER_PAGE }, signal);
       return [locks, more];
     },
     async (name) => {
@@ -95,6 +94,18 @@ export function loadElections({ cluster, permissions }, signal, scopes = permiss
 }
 
 /**
+ * @param {Context} context
+ * @param {AbortSignal} signal
+ * @returns {Promise<List<any>>}
+ */
+export function loadSessions({ cluster }, signal) {
+  return loadPages([""], async (_, after) => {
+    const { sessions = [], next } = await cluster.call("/v1/sessions/list", { after: after || "0", limit: ITEMS_PER_PAGE }, signal);
+    return [sessions.map((/** @type {any} */ session) => ({ ...session, name: session.id })), Boolean(next)];
+  });
+}
+
+/**
  * Loads the readable keys of some ranges, without their values.
  *
  * @param {Context} context
@@ -111,7 +122,7 @@ export async function loadKeys({ cluster, permissions }, ranges, signal) {
       const { kvs = [], more } = await cluster.call("/v3/kv/range", request, signal);
       items.push(...kvs.map((/** @type {any} */ { key }) => bytes(key)));
       if (!more) break;
-      if (items.length >= KEYS_PER_PAGE * PAGES_MAX) return { items, isCut: true };
+      if (items.length >= KEYS_MAX) return { items, isCut: true };
       request.key = encode(Uint8Array.from([...bytes(kvs.at(-1).key), 0]));
     }
   }

@@ -152,14 +152,16 @@ export function facts(facts) {
  * @param {string[]} command words of a `tenure` command
  * @param {string} path
  * @param {object} [body]
+ * @param {string} [name] the command's argument
  * @returns {Child}
  */
-export function asCommand(member, command, path, body = {}) {
+export function asCommand(member, command, path, body = {}, name = undefined) {
   // The command line speaks gRPC, which has no path prefix.
   const hasPrefix = new URL(member).pathname !== "/";
   const endpoint = member === "http://127.0.0.1:2379" || hasPrefix ? [] : ["--endpoints", member];
+  const argument = name === undefined ? [] : name.startsWith("-") ? ["--", name] : [name];
   const lines = [
-    ["tenure", ...command, ...endpoint],
+    ["tenure", ...command, ...endpoint, ...argument],
     ["curl", `${member}${path}`, "-d", JSON.stringify(body)],
   ];
   const text = lines.map((words) => words.map(quoted).join(" ")).join("\n");

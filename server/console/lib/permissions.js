@@ -1,9 +1,7 @@
 /** What the user may do, so that pages list what is readable and offer what can succeed. The server still decides. */
 
-import { EVERY_NAME, after, below, bytes, encode, text } from "./keys.js";
-import { recall, remember } from "./storage.js";
+import { EVERY_NAME, USER_KEYS, after, below, bytes, encode, text } from "./keys.js";
 
-/** @typedef {import("./cluster.js").Cluster} Cluster */
 /** @typedef {import("./keys.js").Scope} Scope */
 /** @typedef {{key?: string, range_end?: string}} Range a key or a range of keys, as the API has it */
 /** @typedef {Range & {permType?: string}} Permission */
@@ -11,45 +9,13 @@ import { recall, remember } from "./storage.js";
 
 /** An end that is greater than every key. */
 const ENDLESS = "\u0100";
-/** Time for which loaded permissions are used, in milliseconds. */
-const VALID_FOR = 10_000;
 
 export class Permissions {
-  /** @type {Permission[] | undefined} undefined if there is no known restriction */
-  #granted = recall("permissions");
-  #loadedAt = -Infinity;
+  /** @type {Permission[] | undefined} as the server states them; undefined if there is no restriction */
+  granted;
 
-  /** Whether the user has the role `root`, or may have it. */
   get isRoot() {
-    return this.#granted === undefined;
-  }
-
-  /**
-   * Loads the user's permissions unless they are recent. Fails if a login is required.
-   *
-   * @param {Cluster} cluster
-   * @param {AbortSignal} signal
-   */
-  async load(cluster, signal) {
-    if (!cluster.user) {
-      // A client certificate can stand in for a login. A member answers this call without a quorum.
-      await cluster.call("/v3/maintenance/alarm", {}, signal);
-      return;
-    }
-    if (cluster.isLeaderless || performance.now() - this.#loadedAt < VALID_FOR) return;
-
-    /** @type {{roles?: string[]}} */
-    const { roles = [] } = await cluster.call("/v3/auth/user/get", { name: cluster.user }, signal);
-    const load = async (/** @type {string} */ role) => (await cluster.call("/v3/auth/role/get", { role }, signal)).perm ?? [];
-    this.#granted = roles.includes("root") ? undefined : (await Promise.all(roles.map(load))).flat();
-    this.#loadedAt = performance.now();
-    remember("permissions", this.#granted);
-  }
-
-  forget() {
-    this.#granted = undefined;
-    this.#loadedAt = -Infinity;
-    remember("permissions", undefined);
+    return this.granted === undefined;
   }
 
   /**
@@ -58,39 +24,33 @@ export class Permissions {
    * @returns {boolean}
    */
   allow(access, range) {
-    return this.#granted === undefined || covers(this.#granted, access, range);
+    return this.granted === undefined || covers(this.granted, access, range);
   }
 
   /**
    * Returns the readable parts of a range, in order.
    *
    * @param {Range} range
-   * @returns {{key: string, range_end: string}[]}
    */
   readable(range) {
-    return this.#parts("READ", range);
+    return intersection([range], this.#intervals("READ"));
   }
 
   /**
-   * Returns whether the user may write any key of a range.
+   * Returns whether the user may create any key of a range. The editor's transaction also reads it.
    *
    * @param {Range} range
    */
-  writable(range) {
-    return this.#parts("WRITE", range).length > 0;
+  creatable(range) {
+    return intersection(intersection(this.readable(range), this.#intervals("WRITE")), USER_KEYS.map(interval)).length > 0;
   }
 
   /**
    * @param {"READ" | "WRITE"} access
-   * @param {Range} range
+   * @returns {Interval[]}
    */
-  #parts(access, range) {
-    const [from, to] = interval(range);
-    return merged(this.#granted ?? [{ key: "AA==", range_end: "AA==", permType: access }], access).flatMap(([start, end]) => {
-      const first = start > from ? start : from;
-      const last = end < to ? end : to;
-      return first < last ? [{ key: btoa(first), range_end: btoa(last === ENDLESS ? "\0" : last) }] : [];
-    });
+  #intervals(access) {
+    return this.granted ? merged(this.granted, access) : [["\0", ENDLESS]];
   }
 
   /**
@@ -101,9 +61,24 @@ export class Permissions {
    */
   scopes(kind) {
     if (this.allow("READ", below(kind))) return [EVERY_NAME];
-    const scopes = (this.#granted ?? []).flatMap((permission) => scopeOf(permission) ?? []);
+    const scopes = (this.granted ?? []).flatMap((permission) => scopeOf(permission) ?? []);
     return scopes.filter((scope) => scope.kind === kind && this.allow("READ", below(kind, scope)));
   }
+}
+
+/**
+ * @param {Range[]} ranges
+ * @param {Interval[]} intervals
+ * @returns {{key: string, range_end: string}[]}
+ */
+function intersection(ranges, intervals) {
+  return ranges.map(interval).flatMap(([from, to]) =>
+    intervals.flatMap(([start, end]) => {
+      const first = start > from ? start : from;
+      const last = end < to ? end : to;
+      return first < last ? [{ key: btoa(first), range_end: btoa(last === ENDLESS ? "\0" : last) }] : [];
+    }),
+  );
 }
 
 /**

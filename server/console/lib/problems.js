@@ -6,7 +6,7 @@ import { messageOf } from "./text.js";
 
 /** @typedef {import("./parts.js").Kind} Kind */
 /** @typedef {{kind: Kind, text: string}} Condition */
-/** @typedef {{problems: any[], incomplete: string[], checked_unix_ms?: string, restricted?: boolean}} Report */
+/** @typedef {{problems: any[], incomplete: string[], checked_unix_ms?: string}} Report */
 
 /** Time between two loads, and time for which a new page uses the last one, in milliseconds. */
 const PAUSE = 2_500;

@@ -3,14 +3,14 @@
 import { bar } from "./charts.js";
 import { below } from "./keys.js";
 import { loadPages } from "./lists.js";
-import { labelTexts, time } from "./parts.js";
+import { labelTexts } from "./parts.js";
 import { condition } from "./problems.js";
 import { word } from "./text.js";
 
 /** @typedef {import("../main.js").Context} Context */
 /** @typedef {import("./keys.js").Scope} Scope */
 /** @typedef {import("./parts.js").Kind} Kind */
-/** @typedef {Record<Kind, number>} Counts instances by their kind */
+/** @typedef {Record<Kind | "silent", number>} Counts instances by their group */
 
 /**
  * @typedef {object} Service
@@ -27,11 +27,15 @@ import { word } from "./text.js";
 /** Instances in one response, few enough for a slow link, and responses that are loaded at most. */
 const PAGE = 2_000;
 const PAGES_MAX = 10;
-/** Default of a policy's `max_protect_s`. */
-const PROTECT_SECONDS = 600;
 
-/** @type {[Kind, string][]} */
-const KIND_NAMES = [["good", "passing"], ["doubtful", "warning"], ["bad", "failing"], ["idle", "out of rotation"]];
+/** @type {Record<keyof Counts, {kind: Kind, name: string}>} */
+const GROUPS = {
+  good: { kind: "good", name: "passing" },
+  doubtful: { kind: "doubtful", name: "warning" },
+  silent: { kind: "doubtful", name: "silent" },
+  bad: { kind: "bad", name: "failing" },
+  idle: { kind: "idle", name: "out of rotation" },
+};
 
 /**
  * Loads the services that the user may read. Without a leader, they are as the asked member last knew them.
@@ -84,7 +88,7 @@ function withTrafficShares(instances) {
   const routable = instances.filter((one) => one.routable);
   const totalWeight = routable.reduce((sum, { weight = 0 }) => sum + weight, 0);
   const shareOf = (/** @type {any} */ { weight = 0 }) => (totalWeight > 0 ? weight / totalWeight : 1 / routable.length);
-  return instances.map((one) => ({ ...one, share: one.routable ? shareOf(one) : 0 }));
+  return instances.map((one) => ({ ...one, share: one.routable ? shareOf(one) : 0, isLast: one.routable && routable.length === 1 }));
 }
 
 /**
@@ -100,11 +104,11 @@ export function serviceOf(name, found, listed = {}, isCut = false) {
   let counts = countsOf(instances);
   if (isCut && listed.instances > instances.length) {
     routable = listed.routable ?? 0;
-    const doubtful = Math.min(listed.stale ?? 0, routable);
-    counts = { good: routable - doubtful, doubtful, bad: listed.instances - routable, idle: 0 };
+    const silent = Math.min(listed.stale ?? 0, routable);
+    counts = { good: routable - silent, doubtful: 0, silent, bad: listed.instances - routable, idle: 0 };
   }
 
-  const serving = counts.good + counts.doubtful;
+  const serving = servingOf(counts);
   const { policy, protection } = listed;
   return { name, instances, counts, total: serving + counts.bad + counts.idle, routable, serving, policy, protection };
 }
@@ -114,20 +118,30 @@ export function serviceOf(name, found, listed = {}, isCut = false) {
  * @returns {Counts}
  */
 export function countsOf(instances) {
-  const counts = { good: 0, doubtful: 0, bad: 0, idle: 0 };
-  for (const instance of instances) counts[instanceKind(instance)]++;
+  const counts = { good: 0, doubtful: 0, silent: 0, bad: 0, idle: 0 };
+  for (const instance of instances) counts[groupOf(instance)]++;
   return counts;
+}
+
+/** @param {Counts} counts */
+export function servingOf({ good, doubtful, silent }) {
+  return good + doubtful + silent;
 }
 
 /**
  * Judges an instance. One that is out of rotation on purpose is idle, whatever its health.
  *
  * @param {any} instance
- * @returns {Kind}
+ * @returns {keyof Counts}
  */
-export function instanceKind({ routable, share, health, stale, drain, maintenance }) {
-  if (share > 0) return health === "HEALTH_PASSING" && !stale ? "good" : "doubtful";
+function groupOf({ routable, share, health, stale, drain, maintenance }) {
+  if (share > 0) return stale ? "silent" : health === "HEALTH_PASSING" ? "good" : "doubtful";
   return routable || drain || maintenance || health === "HEALTH_STARTING" ? "idle" : "bad";
+}
+
+/** @param {any} instance */
+export function instanceKind(instance) {
+  return GROUPS[groupOf(instance)].kind;
 }
 
 /**
@@ -140,27 +154,21 @@ export function trafficShare({ share }) {
   return share > 0 ? `${Number((share * 100).toPrecision(share < 0.1 ? 2 : 3))}%` : "none";
 }
 
-/**
- * Returns the latest end of a service's protection. Version 0.2.0 stores only the start.
- *
- * @param {Service} service
- */
-export function protectionEnd({ protection, policy }) {
-  return time(protection.until_unix_ms ?? Number(protection.since_unix_ms) + Number(policy?.max_protect_s ?? PROTECT_SECONDS) * 1_000);
-}
-
 /** @param {Service} service */
-export function serviceCondition({ name, total, serving }) {
+export function serviceCondition({ name, instances, total, serving }) {
+  // Instances that have failed from their start become a problem only after some minutes.
+  const failing = instances.filter((one) => one.health === "HEALTH_CRITICAL" && groupOf(one) === "bad").length;
+  if (failing > 0) return condition("service", name, { kind: "doubtful", text: `${failing} failing` });
   return condition("service", name, serving > 0 ? { kind: "good", text: "healthy" } : { kind: "idle", text: total > 0 ? "no traffic" : "empty" });
 }
 
 /**
- * Returns the kinds that occur, each with its name and count.
+ * Returns the groups that occur, each with its name and count.
  *
  * @param {Counts} counts
  */
 export function shares(counts) {
-  return KIND_NAMES.map(([kind, name]) => ({ kind, name, count: counts[kind] })).filter(({ count }) => count > 0);
+  return /** @type {(keyof Counts)[]} */ (Object.keys(GROUPS)).map((group) => ({ group, ...GROUPS[group], count: counts[group] })).filter(({ count }) => count > 0);
 }
 
 /** @param {Counts} counts */
@@ -197,6 +205,5 @@ export function hostAndPort({ host = "", port }) {
  */
 export function instanceText(instance) {
   const { id, zone, version, endpoints = [], labels } = instance.registration;
-  const [, kindName] = KIND_NAMES.find(([kind]) => kind === instanceKind(instance)) ?? [];
-  return [id, ...(instance.hosts ?? []), zone, version, ...endpoints.map(hostAndPort), ...labelTexts(labels), ...instanceStates(instance), kindName, instance.note].join(" ");
+  return [id, ...(instance.hosts ?? []), zone, version, ...endpoints.map(hostAndPort), ...labelTexts(labels), ...instanceStates(instance), GROUPS[groupOf(instance)].name, instance.note].join(" ");
 }

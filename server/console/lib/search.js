@@ -8,7 +8,7 @@ import { matches } from "./text.js";
 /** @typedef {{kind: string, name: string, href: string, detail?: Child, text?: string}} Result `text`: searched instead of the name */
 
 /** Kinds of results, in the order in which they are listed. */
-export const KINDS = ["service", "host", "election", "lock", "job", "instance", "key"];
+export const KINDS = ["service", "host", "election", "lock", "job", "instance", "session", "key"];
 const SUGGESTIONS_MAX = 8;
 
 export class SearchField {
@@ -42,14 +42,14 @@ export class SearchField {
       placeholder: "Search",
       autocomplete: "off",
       value: this.#text,
-      "aria-label": "Search services, hosts, instances, elections, locks and keys",
+      "aria-label": "Search services, hosts, instances, elections, locks, sessions and keys",
       "aria-autocomplete": "list",
       "aria-controls": "suggestions",
       "aria-expanded": String(isOpen),
       "aria-activedescendant": this.#selected >= 0 && `suggestion-${this.#selected}`,
       oninput: (/** @type {Event} */ event) => this.#type(/** @type {HTMLInputElement} */ (event.currentTarget).value),
       onkeydown: (/** @type {KeyboardEvent} */ event) => this.#press(event),
-      onblur: () => this.#close(),
+      onblur: () => this.close(),
     });
 
     const options = this.#suggestions.map(({ kind, name, href }, index) => {
@@ -97,7 +97,7 @@ export class SearchField {
   /** @param {KeyboardEvent} event */
   #press(event) {
     if (event.isComposing) return;
-    if (event.key === "Escape") this.#close();
+    if (event.key === "Escape") this.close();
     if (event.key !== "ArrowDown" && event.key !== "ArrowUp") return;
 
     event.preventDefault();
@@ -106,7 +106,8 @@ export class SearchField {
     this.#redraw();
   }
 
-  #close() {
+  /** Closes the suggestions, and forgets the loaded names. */
+  close() {
     this.#loading?.abort();
     this.#loading = undefined;
     this.#candidates = [];
@@ -117,7 +118,7 @@ export class SearchField {
   #go(href) {
     this.#text = "";
     document.getElementById("main")?.focus({ preventScroll: true });
-    this.#close();
+    this.close();
     location.hash = href;
   }
 }

@@ -5,6 +5,8 @@ const DATE_AND_TIME = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", 
 
 /** Milliseconds by which the member's clock is ahead of this browser's. */
 let clockOffset = 0;
+/** @type {number | undefined} */
+let stoppedAt;
 
 /**
  * Adopts a member's time, so that ages are right although this browser's clock is wrong.
@@ -13,12 +15,21 @@ let clockOffset = 0;
  */
 export function setClock(unixMs) {
   // Smaller differences are mostly the network's delay.
-  if (Math.abs(unixMs - now()) > 2_000) clockOffset = unixMs - Date.now();
+  if (Math.abs(unixMs - Date.now() - clockOffset) > 2_000) clockOffset = unixMs - Date.now();
 }
 
-/** Returns the member's time in Unix milliseconds. */
+/**
+ * Stops all timers of a page whose state is old.
+ *
+ * @param {number | undefined} unixMs the time of that state; undefined lets them run
+ */
+export function stopClock(unixMs) {
+  stoppedAt = unixMs;
+}
+
+/** Returns the time of the page's state, in Unix milliseconds of the member's clock. */
 export function now() {
-  return Date.now() + clockOffset;
+  return stoppedAt ?? Date.now() + clockOffset;
 }
 
 /** Compares names with their numbers by value: `web-2` comes before `web-10`. */

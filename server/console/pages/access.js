@@ -1,6 +1,5 @@
 /** Users and roles, and who may read or write a key. */
 
-import { Failure } from "../lib/cluster.js";
 import { h } from "../lib/dom.js";
 import { reload } from "../lib/follow.js";
 import { after, bytes, encode, legible, parsed } from "../lib/keys.js";
@@ -19,7 +18,7 @@ import { word } from "../lib/text.js";
  * @param {Context} context
  * @returns {Page}
  */
-export function access({ cluster, redraw, changed }) {
+export function access({ cluster, permissions, redraw, changed }) {
   /** @type {Map<string, string[]>} */
   let users = new Map();
   /** @type {Map<string, Permission[]>} */
@@ -52,11 +51,8 @@ export function access({ cluster, redraw, changed }) {
       reload(cluster, signal, [], async () => {
         const call = (/** @type {string} */ path, body = {}) => cluster.call(`/v3/auth/${path}`, body, signal);
         const status = await call("status");
-        const [userList, roleList] = await Promise.all([call("user/list"), call("role/list")]).catch(async (error) => {
-          if (!(error instanceof Failure && error.kind === "denied")) throw error;
-          // Every user may read their own roles.
-          return [{ users: [cluster.user] }, await call("user/get", { name: cluster.user })];
-        });
+        // Every user may read their own roles.
+        const [userList, roleList] = await Promise.all(permissions.isRoot ? [call("user/list"), call("role/list")] : [{ users: [cluster.user] }, call("user/get", { name: cluster.user })]);
         /** @type {(names: string[] | undefined, load: (name: string) => Promise<any>) => Promise<Map<string, any>>} */
         const each = async (names = [], load) => new Map(await Promise.all(names.map(async (name) => /** @type {const} */ ([name, await load(name)]))));
         const nextUsers = await each(userList.users, async (name) => (await call("user/get", { name })).roles ?? []);
@@ -74,6 +70,8 @@ export function access({ cluster, redraw, changed }) {
           command,
         ];
       }
+      const verdict = (/** @type {"READ" | "WRITE"} */ kind) =>
+        permissions.isRoot ? `${allowed(users, roles, parsed(asked), kind)} can` : `You ${permissions.allow(kind, { key: encode(parsed(asked)) }) ? "can" : "cannot"}`;
       const oninput = (/** @type {Event} */ event) => {
         asked = /** @type {HTMLInputElement} */ (event.currentTarget).value;
         redraw();
@@ -86,7 +84,7 @@ export function access({ cluster, redraw, changed }) {
         section(
           "Check access to a key",
           h("label", { class: "narrow" }, "Key", h("input", { type: "search", value: asked, oninput, autocomplete: "off" })),
-          asked && h("p", { role: "status" }, ACCESSES.map((kind) => `${allowed(users, roles, parsed(asked), kind)} can ${word(kind)} this key. `)),
+          asked && h("p", { role: "status" }, ACCESSES.map((kind) => `${verdict(kind)} ${word(kind)} this key. `)),
         ),
         command,
       ];

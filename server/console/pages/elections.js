@@ -8,7 +8,7 @@ import { reload } from "../lib/follow.js";
 import { below } from "../lib/keys.js";
 import { loadElections } from "../lib/lists.js";
 import { URGENCY, asCommand, chips, empty, facts, labelTexts, link, section, state, time } from "../lib/parts.js";
-import { conditionOf, problemsOf } from "../lib/problems.js";
+import { conditionOf, conditionState, problemsOf } from "../lib/problems.js";
 import { Table } from "../lib/table.js";
 import { ago, clock, count, hex, now, span, successorWait, word } from "../lib/text.js";
 
@@ -37,10 +37,10 @@ export function elections(context) {
     name: "Elections",
     key: ({ name }) => name,
     sortBy: "Leader",
-    filter: { label: "Filter by name, leader or value", text: ({ name, term, vacant }) => `${name} ${vacant ? "no leader" : `${term.leader?.id} ${published(term)}`}` },
+    filter: { label: "Filter by name, leader or value", text: ({ name, term, vacant }) => `${name} ${vacant ? "vacant" : `${term.leader?.id} ${published(term)}`}` },
     columns: [
       { title: "Election", class: "name", cell: ({ name }) => link("elections", name), order: ({ name }) => name },
-      { title: "Leader", class: "bare", cell: leaderState, order: (one) => URGENCY[electionKind(one)] },
+      { title: "Leader", class: "bare", cell: leaderState, order: (one) => URGENCY[electionCondition(one).kind] },
       { title: "Since", class: "tight", cell: (one) => time(since(one)), order: since },
       { title: "Value", class: "preview", cell: ({ term, vacant }) => !vacant && published(term) && h("code", {}, published(term)) },
       { title: "Epoch", class: "number", cell: ({ term }) => term?.epoch ?? "–", order: ({ term }) => Number(term?.epoch ?? 0) },
@@ -55,11 +55,8 @@ export function elections(context) {
         changed();
       }),
     view() {
-      const none = permissions.isRoot
-        ? empty("No elections. ", h("code", {}, "tenure elect NAME -- COMMAND"), " starts a campaign.")
-        : empty(`No elections that ${cluster.user} may read.`);
       return [
-        known.length > 0 ? table.view(known) : none,
+        known.length > 0 ? table.view(known) : empty("No elections. ", h("code", {}, "tenure elect NAME -- COMMAND"), " starts a campaign."),
         isCut && h("p", { class: "quiet" }, `Showing the first ${known.length}. Run "tenure ls elections" to list all.`),
         asCommand(cluster.address, ["ls", "elections"], "/v1/elections/list"),
       ];
@@ -69,11 +66,16 @@ export function elections(context) {
 
 /**
  * @param {any} election
- * @returns {Kind}
+ * @returns {import("../lib/problems.js").Condition}
  */
-export function electionKind({ name, term, vacant }) {
-  if (!vacant) return doubtAbout({ name, term }) ? "doubtful" : "good";
-  return problemsOf("election", name).length > 0 ? "bad" : "idle";
+export function electionCondition({ name, term, vacant }) {
+  const problems = problemsOf("election", name);
+  if (vacant) return { kind: problems.length > 0 ? "bad" : "idle", text: "vacant" };
+  if (isStarting(term)) return { kind: "doubtful", text: "starting" };
+
+  // The list of problems can be older than the term.
+  const problem = problems.find(({ code }) => code !== "election-vacant");
+  return problem ? conditionOf(problem) : { kind: "good", text: "elected" };
 }
 
 /**
@@ -87,28 +89,12 @@ function isStarting(term) {
 }
 
 /**
- * Returns why an election's leader may not be working, in one word.
- *
- * @param {any} election
- * @returns {string | undefined}
- */
-function doubtAbout({ name, term }) {
-  if (isStarting(term)) return "starting";
-
-  // The list of problems can be older than the term.
-  const problem = problemsOf("election", name).find(({ code }) => code !== "election-vacant");
-  return problem && conditionOf(problem).text;
-}
-
-/**
  * @param {any} election
  * @returns {Child}
  */
 export function leaderState(election) {
-  if (election.vacant) return state(electionKind(election), "no leader");
-
-  const doubt = doubtAbout(election);
-  return state(electionKind(election), `${election.term?.leader?.id ?? "?"}${doubt ? ` (${doubt})` : ""}`);
+  const { kind, text } = electionCondition(election);
+  return state(kind, election.vacant ? text : `${election.term?.leader?.id ?? "?"}${kind === "good" ? "" : ` (${text})`}`);
 }
 
 /** @param {any} term */
@@ -134,7 +120,7 @@ export function endOf(term) {
  * @param {any} term
  * @returns {string}
  */
-function published(term) {
+export function published(term) {
   return (Number(term.seq ?? 0) > 0 ? term.value : term.leader?.value) ?? "";
 }
 
@@ -185,9 +171,8 @@ export function election(context, name) {
     view() {
       const { term, vacant, handover, candidates = [], policy = {} } = told;
       const leader = vacant ? undefined : term?.leader;
-      const kind = electionKind({ name, term, vacant });
       return [
-        h("p", { class: "summary" }, state(kind, vacant ? "vacant" : (doubtAbout({ name, term }) ?? "elected")), " ", leads(name, told)),
+        h("p", { class: "summary" }, conditionState(electionCondition({ name, term, vacant })), " ", leads(name, told)),
         facts([
           ["Leader", leader && link("sessions", hex(leader.session_id), leader.id)],
           ["Leader since", leader && term.start_unix_ms && [time(term.start_unix_ms), ` (${ago(term.start_unix_ms)})`]],
@@ -207,7 +192,7 @@ export function election(context, name) {
         handover && h("p", { class: "banner" }, `${leader?.id ?? "The leader"} was asked to transfer leadership to ${handover.to_candidate_id}.`),
         section("Candidates in order of succession", candidates.length > 0 ? candidateList.view(candidates) : empty("No other candidates.")),
         terms.length > 0 && section("Terms", failovers(terms), termList.view(terms)),
-        asCommand(cluster.address, ["history", name], "/v1/elections/history", { name }),
+        asCommand(cluster.address, ["history"], "/v1/elections/history", { name }, name),
       ];
     },
   };
@@ -247,22 +232,14 @@ function candidateTable(context, name, told) {
     columns: [
       { title: "Candidate", class: "name", cell: ({ session_id, id }) => link("sessions", hex(session_id), id) },
       { title: "State", class: "bare", cell: candidateState },
-      { title: "Reason", cell: (one) => one.ineligible_reason || (one.report_missing && missingRank(one)) },
+      { title: "Reason", cell: (one) => one.ineligible_reason || (one.report_missing && "has not reported its final rank") },
       { title: "Priority", class: "number", cell: ({ priority = 0 }) => String(priority) },
       { title: "Rank", class: "number", cell: ({ rank = "0" }) => rank },
       { title: "Value", class: "preview", cell: ({ value }) => value && h("code", {}, value) },
       { title: "Labels", class: "bare", cell: ({ labels }) => chips(labelTexts(labels), 3) },
-      { title: "Actions", class: "actions", cell: (one) => !one.ineligible_reason && actions.button(key(one), transferring(context, name, one, told())) },
+      { title: "Actions", class: "actions", cell: (one) => !one.ineligible_reason && !told().vacant && actions.button(key(one), transferring(context, name, one, told())) },
     ],
   });
-}
-
-/**
- * @param {any} candidate
- * @returns {string}
- */
-function missingRank({ live_rank }) {
-  return live_rank ? "is still reading its final rank" : "has no rank function or --rank-command";
 }
 
 /**
@@ -270,8 +247,8 @@ function missingRank({ live_rank }) {
  * @returns {Child}
  */
 function candidateState({ ineligible_reason, report_missing }) {
-  if (report_missing) return state("doubtful", "report missing");
-  return ineligible_reason ? state("idle", "ineligible") : state("good", "eligible");
+  if (ineligible_reason) return state("idle", "ineligible");
+  return report_missing ? state("doubtful", "report missing") : state("good", "eligible");
 }
 
 /**
@@ -361,21 +338,32 @@ function deposing({ cluster, permissions }, name, term) {
     label: "Depose",
     isPermitted: permissions.isRoot,
     isDestructive: true,
-    says: `Removes ${term.leader?.id} as leader of ${name} (epoch ${term.epoch}) without letting it finish its work. For a graceful change, transfer leadership to a candidate below.`,
+    says: [`Removes ${term.leader?.id} as leader of ${name} (epoch ${term.epoch}) without letting it finish its work. For a graceful change, transfer leadership to a candidate below.`, warning(name)],
     fields: [REASON],
     run: async ({ reason }) => {
       const note = [reason, cluster.user && `by ${cluster.user}`].filter(Boolean).join(", ");
-      const { outcome, max_wait_s } = await cluster.call("/v1/elections/depose", { name, token: term.token, note });
+      const { outcome, next, max_wait_s } = await cluster.call("/v1/elections/depose", { name, token: term.token, note });
       if (outcome !== "DEPOSED") throw new Error(`Epoch ${term.epoch} has already ended. No changes were made.`);
-      return `${term.leader?.id} was deposed.${successorWait(max_wait_s)}`;
+      return `${term.leader?.id} was deposed. ${next ? `${next.leader.id} is the leader` : `${name} has no leader yet`}.${successorWait(max_wait_s)}`;
     },
   };
 }
 
+/**
+ * Returns the server's warning that the end of a term may leave the election without a leader.
+ *
+ * @param {string} name
+ * @returns {Child}
+ */
+function warning(name) {
+  const problem = problemsOf("election", name).find(({ code }) => code === "election-degraded");
+  return problem && h("strong", {}, ` The ${problem.message}.`);
+}
+
 const ABORTS = {
-  DEADLINE: "The transfer timed out. The leader is unchanged.",
+  DEADLINE: "The leader did not hand over in time. It keeps its term, but may have stopped serving.",
   TARGET_GONE: "The candidate has withdrawn or is ineligible.",
-  SUPERSEDED: "Another candidate was elected during the transfer.",
+  SUPERSEDED: "Another term has started since the form was opened.",
   BUSY: "Another transfer is in progress.",
   NO_LEADER: "The election has no leader.",
   TARGET_BEHIND: "Another candidate reported a greater final rank, and was elected instead.",
@@ -394,27 +382,30 @@ const ABORTS = {
  * @param {any} told
  * @returns {Action}
  */
-function transferring({ cluster, permissions }, name, candidate, { term, vacant, policy = {} }) {
-  const leader = vacant ? "The leader" : term?.leader?.id;
+function transferring({ cluster, permissions }, name, candidate, { term, policy = {} }) {
   const outcome =
     Number(policy.quorum ?? 0) > 0
-      ? `to ${candidate.id}, unless another candidate reports a greater final rank.`
-      : `directly to ${candidate.id}. On timeout, the leader is unchanged.`;
+      ? `to ${candidate.id} once a quorum has reported final ranks, unless another candidate's is greater.`
+      : `directly to ${candidate.id}. On timeout, the leader keeps its term.`;
+  // A retry has the same ID, and so follows the same transfer.
+  const request = {
+    name,
+    epoch: term.epoch,
+    transfer_id: crypto.getRandomValues(new Uint32Array(4)).join("-"),
+    to_candidate_id: candidate.id,
+    to_session_id: candidate.session_id,
+    requested_by: cluster.user || "console",
+  };
   return {
     label: "Transfer leadership",
     isPermitted: permissions.allow("WRITE", below("election", { name })),
-    says: `${leader} has 30 s to finish its work. Leadership of ${name} then passes ${outcome}`,
+    says: [`Once ${candidate.id} has renewed its session, ${term.leader?.id} has 30 s to finish its work. Leadership of ${name} then passes ${outcome}`, warning(name)],
     run: async () => {
-      const request = {
-        name,
-        transfer_id: crypto.getRandomValues(new Uint32Array(4)).join("-"),
-        to_candidate_id: candidate.id,
-        to_session_id: candidate.session_id,
-        requested_by: cluster.user || "console",
-      };
-      for await (const event of cluster.stream("/v1/elections/transfer", [request], AbortSignal.timeout(180_000))) {
+      let effect = "";
+      for await (const event of cluster.stream("/v1/elections/transfer", [request])) {
+        if (event.phase === "VACANT") effect = ` The term of ${term.leader?.id} has ended nevertheless.`;
         if (event.phase === "COMMITTED" || event.phase === "FORCED") return `${candidate.id} is the leader of ${name}.`;
-        if (event.phase === "ABORTED") throw new Error(said(ABORTS, event.reason ?? "NONE"));
+        if (event.phase === "ABORTED") throw new Error(said(ABORTS, event.reason ?? "NONE") + effect);
       }
       throw new Failure("the connection ended during the transfer", "away");
     },

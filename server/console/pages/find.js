@@ -3,28 +3,22 @@
 import { Failure } from "../lib/cluster.js";
 import { h } from "../lib/dom.js";
 import { hostsOf } from "../lib/hosts.js";
-import { INTERNAL, after, encode, legible, shown } from "../lib/keys.js";
-import { loadElections, loadKeys, loadLocks } from "../lib/lists.js";
+import { USER_KEYS, encode, legible, shown } from "../lib/keys.js";
+import { loadElections, loadKeys, loadLocks, loadSessions } from "../lib/lists.js";
 import { address, empty, state, unbroken } from "../lib/parts.js";
 import { hostAndPort, instanceKind, instanceStates, instanceText, loadServices, serviceCondition } from "../lib/registry.js";
 import { KINDS } from "../lib/search.js";
 import { Table } from "../lib/table.js";
-import { count, matches } from "../lib/text.js";
-import { leaderState } from "./elections.js";
+import { count, hex, matches, who } from "../lib/text.js";
+import { leaderState, published } from "./elections.js";
 import { hostState } from "./hosts.js";
 import { jobResult, loadJobs } from "./jobs.js";
-import { lockState } from "./locks.js";
+import { holderNames, lockState } from "./locks.js";
 
 /** @typedef {import("../lib/dom.js").Child} Child */
 /** @typedef {import("../main.js").Context} Context */
 /** @typedef {import("../main.js").Page} Page */
 /** @typedef {import("../lib/search.js").Result} Result */
-
-/** All keys except the server's own. */
-const USER_KEYS = [
-  { key: "AA==", range_end: encode(INTERNAL) },
-  { key: encode(after(new TextEncoder().encode(INTERNAL))), range_end: "AA==" },
-];
 
 /**
  * Opens what has exactly this name. If nothing or several things have it, shows all matches.
@@ -92,9 +86,9 @@ function searching(context, words, prefersExact) {
     view: () => [
       results.length > 0
         ? [h("p", { class: "summary" }, `${count(results.length, "match", "matches")}.`), table.view(results)]
-        : words && empty("No service, host, instance, election, lock, job or key matches. Free locks and the values of keys are not searched."),
+        : words && empty("No service, host, instance, election, lock, job, session or key matches. Free locks and the values of keys are not searched."),
       isCut && h("p", { class: "quiet" }, "There are too many names to search all. A complete name is always found."),
-      context.cluster.isLeaderless && h("p", { class: "quiet" }, "Locks and elections cannot be searched without a leader."),
+      context.cluster.isLeaderless && h("p", { class: "quiet" }, "Locks, elections and sessions cannot be searched without a leader."),
     ],
   };
 }
@@ -121,9 +115,10 @@ export async function loadResults(context, signal, name) {
     isLed ? loadElections(context, signal, scopes).catch(skipped) : none,
     isLed ? loadLocks(context, signal, scopes).catch(skipped) : none,
     loadKeys(context, name ? [{ key: encode(name), range_end: encode(`${name}\0`) }] : USER_KEYS, signal).catch(skipped),
+    isLed && !name ? loadSessions(context, signal).catch(skipped) : none,
   ]);
 
-  const [services, elections, locks, keys] = lists;
+  const [services, elections, locks, keys, sessions] = lists;
   const jobs = isLed ? await loadJobs(context, signal, name) : none;
   const jobNames = new Set(jobs.items.map((one) => one.name));
   const plainLocks = locks.items.filter((one) => !jobNames.has(one.name));
@@ -132,12 +127,18 @@ export async function loadResults(context, signal, name) {
   const results = [
     ...hosts.map((one) => ({ kind: "host", name: one.name, href: address("hosts", one.name), detail: hostState(one) })),
     ...services.items.flatMap(serviceResults),
-    ...elections.items.map((one) => ({ kind: "election", name: one.name, href: address("elections", one.name), detail: leaderState(one) })),
-    ...plainLocks.map((one) => ({ kind: "lock", name: one.name, href: address("locks", one.name), detail: lockState(one) })),
+    ...elections.items.map((one) => ({ kind: "election", name: one.name, href: address("elections", one.name), detail: leaderState(one), text: `${one.name} ${leaderText(one)}` })),
+    ...plainLocks.map((one) => ({ kind: "lock", name: one.name, href: address("locks", one.name), detail: lockState(one), text: `${one.name} ${holderNames(one)}` })),
     ...jobs.items.map((one) => ({ kind: "job", name: one.name, href: address("jobs", one.name), detail: jobResult(one) })),
+    ...sessions.items.map(({ id, labels }) => ({ kind: "session", name: hex(id), href: address("sessions", hex(id)), detail: who(labels, ""), text: `${hex(id)} ${who(labels, "")}` })),
     ...keys.items.map((key) => ({ kind: "key", name: legible(key), href: address("keys", shown(key)) })),
   ];
   return { results, isCut: [...lists, jobs].some(({ isCut }) => isCut) };
+}
+
+/** @param {any} election */
+function leaderText({ term, vacant }) {
+  return vacant ? "" : `${term.leader?.id} ${who(term.leader?.labels, "")} ${published(term)}`;
 }
 
 /**

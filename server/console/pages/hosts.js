@@ -7,13 +7,13 @@ import { reload } from "../lib/follow.js";
 import { hostCondition, hostsOf, normalizeHost, serviceNames } from "../lib/hosts.js";
 import { loadInventory } from "../lib/inventory.js";
 import { below } from "../lib/keys.js";
-import { URGENCY, asCommand, chips, empty, link, section, time, unbroken } from "../lib/parts.js";
+import { URGENCY, asCommand, chips, empty, link, listed, section, time, unbroken } from "../lib/parts.js";
 import { conditionState } from "../lib/problems.js";
-import { countsOf, instanceText } from "../lib/registry.js";
+import { countsOf, instanceText, loadServices } from "../lib/registry.js";
 import { Table } from "../lib/table.js";
 import { ago, count, who } from "../lib/text.js";
 import { leaderState } from "./elections.js";
-import { drainChange } from "./instance.js";
+import { drainChange, setInstance } from "./instance.js";
 import { instanceSummary, instanceTable } from "./services.js";
 
 /** @typedef {import("../lib/actions.js").Action} Action */
@@ -23,8 +23,8 @@ import { instanceSummary, instanceTable } from "./services.js";
 /** @typedef {import("../main.js").Context} Context */
 /** @typedef {import("../main.js").Page} Page */
 
-/** Refused instances that the outcome of a drain names. */
-const REFUSALS_MAX = 5;
+/** Omitted instances that the outcome of a drain names. */
+const OMISSIONS_MAX = 5;
 
 /**
  * @param {Context} context
@@ -129,7 +129,6 @@ function hostsPage(context, title, isShown, view) {
     view: () => [
       view(known, inventory),
       cluster.isLeaderless && h("p", { class: "quiet" }, "Locks and terms cannot be shown without a leader."),
-      (!permissions.isRoot || !inventory.services) && h("p", { class: "quiet" }, `Only what ${cluster.user || "you"} may read is included.`),
       inventory.isCut && h("p", { class: "quiet" }, 'There is too much to load all. Run "tenure drain --host" to drain a host.'),
       asCommand(cluster.address, ["ls"], "/v1/registry/lookup"),
     ],
@@ -169,13 +168,15 @@ export function hostState(host) {
  * @param {Inventory} inventory
  * @returns {Action[]}
  */
-function hostActions({ cluster, permissions }, { name, instances, drains }, { services = [], isCut }) {
-  if (cluster.isLeaderless || isCut) return [];
+function hostActions(context, { name, instances, drains }, { services = [], isCut }) {
+  const { cluster, permissions } = context;
+  if (isCut) return [];
 
   // A drain that is not persistent ends with the process, so it is replaced.
   const writable = instances.filter(({ registration, absent }) => !absent && permissions.allow("WRITE", below("registry", { name: registration.service })));
   const undrained = new Set(writable.filter(({ drain }) => !drain?.persistent));
-  const drained = writable.filter(({ drain }) => drain);
+  const drained = writable.filter(({ drain }) => drain && !drain.own);
+  const own = writable.filter(({ drain }) => drain?.own);
   const kept = drains.filter(({ service }) => (service ? permissions.allow("WRITE", below("registry", { name: service })) : permissions.isRoot));
   const emptied = services.filter((service) => service.routable > 0 && service.instances.every((one) => !one.routable || undrained.has(one)));
   const limited = !permissions.isRoot && ` Only services that ${cluster.user} may write are affected.`;
@@ -190,38 +191,64 @@ function hostActions({ cluster, permissions }, { name, instances, drains }, { se
         emptied.length > 0 && h("strong", {}, ` No other host serves ${emptied.map((service) => service.name).join(", ")}.`),
       ],
       fields: [REASON],
-      run: ({ reason }) => changeAll(cluster, [...undrained], drainChange(reason), "Drained"),
+      run: async ({ reason }) => {
+        const refusals = await changeAll(cluster, [...undrained], drainChange(reason));
+        const shown = new Set([...undrained].map(nameOf));
+        const { items } = await loadServices(context, AbortSignal.any([]));
+        const others = items.flatMap((service) => service.instances).filter((one) => one.hosts?.includes(name) && !one.drain && !one.absent && !shown.has(nameOf(one)));
+        return outcome("Drained", undrained.size + others.length, [...refusals, ...others.map((one) => `${nameOf(one)} was not in the form, and is not drained.`)]);
+      },
     },
     {
       label: "End host drain",
       isPermitted: drained.length + kept.length > 0,
-      says: [`${count(drained.length, "instance")} on ${name} will receive traffic again once healthy.`, kept.length > 0 && " So will new ones.", limited],
+      says: [
+        `${count(drained.length, "instance")} on ${name} will receive traffic again once healthy.`,
+        kept.length > 0 && " So will new ones.",
+        own.length > 0 && [" These were drained by their ID, and stay drained: ", listed(own, nameOf), "."],
+        limited,
+      ],
       run: async () => {
         for (const one of kept) await cluster.call("/v1/registry/set-host-drain", { host: one.host, service: one.service, undrain: true });
-        return changeAll(cluster, drained, { undrain: true }, "Ended the drain of");
+        const result = outcome("Ended the drain of", drained.length, await changeAll(cluster, drained, { undrain: true }));
+        return own.length > 0 ? `${result} ${count(own.length, "other stays", "others stay")} drained.` : result;
       },
     },
   ];
 }
 
+/** @param {any} instance */
+function nameOf({ registration: { service, id } }) {
+  return `${id} of ${service}`;
+}
+
 /**
- * Changes each instance that is still as the reader saw it. A refusal does not stop the others.
+ * Changes each instance that is still as the reader saw it, and returns a sentence about each of the others.
  *
  * @param {import("../lib/cluster.js").Cluster} cluster
  * @param {any[]} instances
  * @param {object} change
- * @param {string} verb
- * @returns {Promise<string>}
+ * @returns {Promise<string[]>}
  */
-async function changeAll(cluster, instances, change, verb) {
+async function changeAll(cluster, instances, change) {
   const refusals = [];
-  for (const { registration: { service, id }, mod_revision } of instances) {
-    const { outcome } = await cluster.call("/v1/registry/set-instance", { service, id, if_revision: mod_revision, ...change });
-    if (outcome === "MIN_AVAILABLE") refusals.push(`${service} needs ${id} for its minimum.`);
-    else if (outcome !== "SET") refusals.push(`${id} of ${service} was modified concurrently.`);
+  for (const one of instances) {
+    const { outcome, instance } = await setInstance(cluster, one, { ...change, for_host: true });
+    if (outcome === "MIN_AVAILABLE") refusals.push(`${one.registration.service} needs ${one.registration.id} for its minimum.`);
+    else if (outcome !== "SET" || instance?.drain?.own) refusals.push(`${nameOf(one)} has left or restarted, or its drain has changed.`);
   }
+  return refusals;
+}
 
-  const result = `${verb} ${instances.length - refusals.length} of ${count(instances.length, "instance")}.`;
-  if (refusals.length > 0) throw new Error([result, ...refusals.slice(0, REFUSALS_MAX)].join(" "));
+/**
+ * Words the outcome of a change of a host. Throws it if an instance was left out.
+ *
+ * @param {string} verb
+ * @param {number} total
+ * @param {string[]} omissions
+ */
+function outcome(verb, total, omissions) {
+  const result = `${verb} ${total - omissions.length} of ${count(total, "instance")}.`;
+  if (omissions.length > 0) throw new Error([result, ...omissions.slice(0, OMISSIONS_MAX)].join(" "));
   return result;
 }

@@ -5,7 +5,7 @@ import { h } from "../lib/dom.js";
 import { reload } from "../lib/follow.js";
 import { below } from "../lib/keys.js";
 import { asCommand, chips, empty, facts, labelTexts, link, section, state, time, unbroken } from "../lib/parts.js";
-import { hostAndPort, instanceKind, instanceStates, loadServices, protectionEnd, trafficShare } from "../lib/registry.js";
+import { hostAndPort, instanceKind, instanceStates, loadServices, trafficShare } from "../lib/registry.js";
 import { Table } from "../lib/table.js";
 import { ago, count, hex, word } from "../lib/text.js";
 
@@ -61,7 +61,7 @@ export function instancePage(context, service, id) {
         h("p", { class: "summary" }, state(instanceKind(instance), instanceStates(instance).join(", ")), share > 0 ? ` Receives ${trafficShare(instance)} of the traffic.` : " Receives no traffic."),
         facts([
           ["Health changed", time(health_since_unix_ms)],
-          ["Mass-loss protection", stale && known?.protection && ["keeps it until ", protectionEnd(known)]],
+          ["Mass-loss protection", stale && known?.protection && ["keeps it until ", time(known.protection.until_unix_ms)]],
           ["Host", host && link("hosts", host)],
           ["Note", note],
           ["Latest check", checkState(check)],
@@ -75,7 +75,7 @@ export function instancePage(context, service, id) {
         h("div", { key: "buttons" }, instanceActions(context, instance).map((action) => actions.button(id, action))),
         actions.form(id),
         section("Endpoints", endpoints.length > 0 ? endpointTable.view(endpoints) : empty("None.")),
-        asCommand(cluster.address, ["show", service], "/v1/registry/lookup", { services: { service } }),
+        asCommand(cluster.address, ["show"], "/v1/registry/lookup", { services: { service } }, service),
       ];
     },
   };
@@ -135,38 +135,53 @@ export function instanceState(instance) {
  * @param {any} instance
  * @returns {Action[]}
  */
-export function instanceActions({ cluster, permissions }, { registration, health, mod_revision, drain, maintenance, absent }) {
+export function instanceActions({ cluster, permissions }, instance) {
+  const { registration, health, drain, maintenance, absent, isLast } = instance;
   const { service, id, remote } = registration;
-  const isPermitted = !cluster.isLeaderless && permissions.allow("WRITE", below("registry", { name: service }));
+  const isPermitted = permissions.allow("WRITE", below("registry", { name: service }));
   /** @type {(change: object, result: string) => Promise<string>} */
   const set = async (change, result) => {
-    const { outcome, routable } = await cluster.call("/v1/registry/set-instance", { service, id, if_revision: mod_revision, ...change });
+    const { outcome, routable } = await setInstance(cluster, instance, change);
     if (outcome === "SET") return `${id} ${result}.`;
     if (outcome === "NOT_REGISTERED") throw new Error(`${id} is no longer registered. No changes were made.`);
     if (outcome === "MIN_AVAILABLE") {
       throw new Error(`Only ${count(routable, "other instance")} would receive traffic, which is below the service's minimum. No changes were made.`);
     }
-    throw new Error(`${id} was modified concurrently. No changes were made; review it and retry.`);
+    throw new Error(`${id} has restarted, or its drain has changed. No changes were made; review it and retry.`);
   };
 
+  const warning = isLast && h("strong", {}, ` No other instance serves ${service}.`);
   /** @type {Omit<Action, "isPermitted">} */
   const draining = drain
     ? { label: "End drain", says: `${id} will receive traffic again once it is healthy.`, run: () => set({ undrain: true }, "is no longer drained") }
     : {
         label: "Drain",
-        says: `${id} will receive no new traffic, and has 5 minutes to finish its in-flight work.`,
+        says: [`${id} will receive no new traffic, and has 5 minutes to finish its in-flight work.`, warning],
         fields: [REASON],
         run: ({ reason }) => set(drainChange(reason), "is draining"),
       };
   const maintaining = {
     label: maintenance ? "End maintenance" : "Start maintenance",
-    says: maintenance ? `${id} will receive traffic again once it is healthy.` : `${id} will receive no new traffic until maintenance is ended.`,
+    says: maintenance ? `${id} will receive traffic again once it is healthy.` : [`${id} will receive no new traffic until maintenance is ended.`, warning],
     run: () => set({ maintenance: !maintenance }, maintenance ? "is no longer in maintenance" : "is in maintenance"),
   };
 
   // A process that still sends heartbeats would register again.
   const isDead = health === "HEALTH_LOST" || (remote && ["HEALTH_CRITICAL", "HEALTH_STARTING"].includes(health));
   return [...(absent ? [] : [draining, maintaining]), ...(isDead || absent ? [removal(cluster, registration, health)] : [])].map((action) => ({ ...action, isPermitted }));
+}
+
+/**
+ * Changes an instance if it still has the incarnation and the drain that the reader saw.
+ *
+ * @param {import("../lib/cluster.js").Cluster} cluster
+ * @param {any} instance
+ * @param {object} change
+ */
+export function setInstance(cluster, { registration: { service, id, incarnation }, drain, mod_revision }, change) {
+  const condition = { incarnation, drain_since_unix_ms: drain?.since_unix_ms };
+  // Version 0.7.0 ignores the condition, and compares the revision.
+  return cluster.call("/v1/registry/set-instance", { service, id, condition, if_revision: mod_revision, ...change });
 }
 
 /**

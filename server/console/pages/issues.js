@@ -7,12 +7,12 @@ import { count } from "../lib/text.js";
 /** @typedef {import("../lib/dom.js").Child} Child */
 /** @typedef {import("../main.js").Context} Context */
 
-/** The problems that stay until a subject that is gone for good is retired, with what that deletes. */
+/** What the retirement of each kind of subject deletes. */
 const RETIRABLE = new Map([
-  ["service-down", "its policy, its failed instances and their settings"],
-  ["host-down", "its failed instances and kept drains"],
-  ["election-vacant", "its policy and its terms"],
-  ["job-overdue", "the record of its latest run, so the current slot can run again"],
+  ["service", "its policy, its failed instances and their settings"],
+  ["host", "its failed instances and kept drains"],
+  ["election", "its policy and its terms"],
+  ["job", "the record of its latest run, so the current slot can run again"],
 ]);
 
 /**
@@ -21,11 +21,10 @@ const RETIRABLE = new Map([
  * @param {import("../lib/problems.js").Report} report
  * @returns {Child}
  */
-export function verdict({ problems, incomplete, checked_unix_ms: checked, restricted }) {
+export function verdict({ problems, incomplete, checked_unix_ms: checked }) {
   return [
     problems.length > 0 && `${count(problems.length, "problem needs", "problems need")} attention. `,
     incomplete.length > 0 ? `The check is incomplete: ${incomplete.join("; ")}. ` : problems.length === 0 && "No problems found. ",
-    restricted && "Only what you may read is included. ",
     checked && h("small", { class: "quiet" }, "As of ", time(checked), "."),
   ];
 }
@@ -48,7 +47,7 @@ export function problemRow(context, problem) {
     severity === "error" ? state("bad", "Error") : state("doubtful", "Warning"),
     " ",
     h("div", {}, text, ". ", since && ["Since ", time(since), ". "], h("small", { class: "quiet" }, advice, "."), context.actions.form(`${code} ${name}`)),
-    RETIRABLE.has(code) && context.actions.button(`${code} ${name}`, retiring(context, problem)),
+    remedy.includes("`tenure retire ") && context.actions.button(`${code} ${name}`, retiring(context, problem)),
   );
 }
 
@@ -57,12 +56,12 @@ export function problemRow(context, problem) {
  * @param {any} problem
  * @returns {import("../lib/actions.js").Action}
  */
-function retiring({ cluster, permissions }, { code, kind, name }) {
+function retiring({ cluster, permissions }, { kind, name }) {
   return {
     label: "Retire",
-    isPermitted: permissions.isRoot && !cluster.isLeaderless,
+    isPermitted: permissions.isRoot,
     isDestructive: true,
-    says: `Use this if the ${kind} ${name} is gone for good. It deletes ${RETIRABLE.get(code)}.`,
+    says: `Use this if the ${kind} ${name} is gone for good. It deletes ${RETIRABLE.get(kind)}.`,
     run: async () => {
       const { outcome, deleted } = await (kind === "election" ? cluster.call("/v1/elections/delete", { name }) : cluster.call("/v1/problems/retire", { [kind]: name }));
       if (kind === "election" ? !deleted : outcome === "IN_USE") throw new Error(`The ${kind} ${name} is still in use. No changes were made.`);

@@ -46,7 +46,7 @@ export function jobs(context) {
         changed();
       }, 2_500),
     view: () => [
-      known.items.length > 0 ? table.view(known.items) : empty("No job that you may read has run. ", h("code", {}, "tenure lock NAME --once-per 1h -- COMMAND"), " runs one."),
+      known.items.length > 0 ? table.view(known.items) : empty("No jobs. ", h("code", {}, "tenure lock NAME --once-per 1h -- COMMAND"), " runs one."),
       known.isCut && h("p", { class: "quiet" }, 'Not all jobs are shown. Run "tenure ls jobs" to list all.'),
       asCommand(cluster.address, ["ls", "jobs"], "/v3/kv/range", starting(new TextEncoder().encode(PREFIX))),
     ],

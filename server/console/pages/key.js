@@ -25,6 +25,8 @@ export function keyPart(context, name, isFolder) {
   const editor = new Editor(context, name, false);
   /** @type {{record: any, size: number, shown: string, author?: string, type?: string} | undefined} */
   let current;
+  /** @type {{mod_revision: string} | undefined} the deletion of a missing key, as a version without a value */
+  let deletion;
   let modified = 0;
   /** @type {{record: any, changes: Child, newer: string}[]} */
   let earlier = [];
@@ -32,16 +34,17 @@ export function keyPart(context, name, isFolder) {
   let end = "";
 
   /** @type {(record: any, signal?: AbortSignal) => Promise<{type?: string, value?: unknown}>} */
-  const decoded = async (record, signal) => (isInternal ? (await cluster.call("/ui/decode", { records: [record] }, signal)).records[0] : {});
+  const decoded = async (record, signal) => (isInternal && record.key ? (await cluster.call("/ui/decode", { records: [record] }, signal)).records[0] : {});
 
+  const oldest = () => earlier.at(-1)?.record ?? current?.record ?? deletion;
   const loadEarlier = async () => {
-    const newer = earlier.at(-1)?.record ?? current?.record;
+    const newer = oldest();
     try {
       const revision = String(BigInt(newer.mod_revision) - 1n);
       const { kvs: [record] = [] } = await cluster.call("/v3/kv/range", { key: encode(key), revision, serializable: true });
       if (record) {
         const [before = "", after = ""] = await Promise.all([record, newer].map(async (one) => comparable(one, await decoded(one))));
-        if (newer === (earlier.at(-1)?.record ?? current?.record)) earlier = [...earlier, { record, changes: changes(before, after), newer: newer.mod_revision }];
+        if (newer === oldest()) earlier = [...earlier, { record, changes: changes(before, after), newer: newer.mod_revision }];
       } else {
         end = "The key did not exist before this version.";
       }
@@ -58,9 +61,12 @@ export function keyPart(context, name, isFolder) {
     async load(signal) {
       const { kvs: [record] = [] } = await cluster.call("/v3/kv/range", { key: encode(key), serializable: cluster.isLeaderless }, signal);
       if (record) [modified = 0] = await cluster.times([record.mod_revision], signal);
-      if (record?.mod_revision === current?.record.mod_revision) return;
+      if (record && record.mod_revision === current?.record.mod_revision) return;
 
-      const { changes: [last] = [] } = record && !cluster.isLeaderless ? await cluster.call("/v1/last-changes", { key: encode(key) }, signal) : {};
+      const { changes: [last] = [] } = cluster.isLeaderless ? {} : await cluster.call("/v1/last-changes", { key: encode(key) }, signal);
+      if (!record && !current && last?.revision === deletion?.mod_revision) return;
+
+      deletion = last?.deleted ? { mod_revision: last.revision } : undefined;
       const { type, value: fields } = record ? await decoded(record, signal) : {};
       const value = bytes(record?.value);
       current = record && { record, size: value.length, shown: type ? JSON.stringify(fields, null, 2) : readable(value), author: last?.user, type };
@@ -70,8 +76,16 @@ export function keyPart(context, name, isFolder) {
 
     /** @returns {Child} */
     view() {
-      // A draft outlasts its key.
-      if (!current) return [!isFolder && empty("Key not found. ", link("keys", `${name}/`, "Open it as a folder"), "."), editor.form()];
+      const history = section(
+        "History",
+        earlier.map((version) => [h("h3", {}, `From revision ${version.record.mod_revision} to ${version.newer}`), version.changes]),
+        end ? h("p", { class: "quiet" }, end) : h("p", {}, h("button", { type: "button", onclick: loadEarlier }, "Show an earlier version")),
+      );
+      if (!current) {
+        const missing = empty("Key not found. ", deletion && `It was deleted at revision ${deletion.mod_revision}. `, link("keys", `${name}/`, "Open it as a folder"), ".");
+        // A draft outlasts its key.
+        return [!isFolder && missing, editor.form(), deletion && history];
+      }
 
       const { record, author, type } = current;
       const isWritable = !isInternal && permissions.allow("WRITE", { key: encode(key) });
@@ -91,11 +105,7 @@ export function keyPart(context, name, isFolder) {
           isWritable && h("div", { key: "buttons" }, editor.button(record), actions.button("key", deleting(context, key, record))),
           actions.form("key"),
         ],
-        section(
-          "History",
-          earlier.map((version) => [h("h3", {}, `From revision ${version.record.mod_revision} to ${version.newer}`), version.changes]),
-          end ? h("p", { class: "quiet" }, end) : h("p", {}, h("button", { type: "button", onclick: loadEarlier }, "Show an earlier version")),
-        ),
+        history,
       ];
     },
   };

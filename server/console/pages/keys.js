@@ -3,7 +3,7 @@
 import { h } from "../lib/dom.js";
 import { Editor } from "../lib/editor.js";
 import { reload } from "../lib/follow.js";
-import { INTERNAL, after, bytes, encode, legible, parsed, shown, starting, text } from "../lib/keys.js";
+import { after, bytes, encode, legible, parsed, shown, starting, text } from "../lib/keys.js";
 import { asCommand, empty, link, time } from "../lib/parts.js";
 import { Table } from "../lib/table.js";
 import { count, size } from "../lib/text.js";
@@ -20,6 +20,8 @@ const ENTRIES = 2_000;
 const PREVIEWS_PER_REQUEST = 8;
 const PREVIEW_BYTES_MAX = 1 << 20;
 const PREVIEW_LENGTH = 100;
+/** Revisions whose times one request can ask for. */
+const TIMES_MAX = 800;
 const SLASH = 0x2f;
 
 /**
@@ -40,6 +42,10 @@ export function keys(context, name) {
   const key = parsed(name);
   const isFolder = name === "" || name.endsWith("/");
   const range = isFolder ? starting(key) : { key: encode(key) };
+  // A shell cannot pass every byte.
+  const isText = text(key) !== undefined;
+  const command = ["get", ...(isFolder ? ["--prefix"] : []), ...(isText ? [] : ["--hex"])];
+  const argument = text(key) ?? Array.from(key, (byte) => byte.toString(16).padStart(2, "0")).join("");
   const single = keyPart(context, name, isFolder);
   const folder = isFolder ? folderPart(context, name) : undefined;
   return {
@@ -52,7 +58,7 @@ export function keys(context, name) {
         if (!isFolder || (name !== "" && permissions.allow("READ", { key: encode(key) }))) await single.load(signal);
         changed();
       }),
-    view: () => [single.view(), folder?.view(single.exists()), asCommand(cluster.address, ["get", legible(key), ...(isFolder ? ["--prefix"] : [])], "/v3/kv/range", range)],
+    view: () => [single.view(), folder?.view(single.exists()), asCommand(cluster.address, command, "/v3/kv/range", range, argument)],
   };
 }
 
@@ -97,7 +103,7 @@ function folderPart(context, name) {
       {
         title: "Value",
         class: "bare wide preview",
-        cell: (entry) => (entry.keys ? h("span", { class: "quiet" }, entry.isCut && "over ", count(entry.keys, "key")) : h("code", {}, previews.get(versionOf(entry)))),
+        cell: (entry) => (entry.keys ? h("span", { class: "quiet" }, entry.isCut && "at least ", count(entry.keys, "key")) : preview(previews.get(versionOf(entry)))),
       },
       { title: "Modified", class: "tight", cell: ({ revision, isCut }) => !isCut && time(times.get(revision), `revision ${revision}`), order: ({ revision }) => revision },
     ],
@@ -107,8 +113,8 @@ function folderPart(context, name) {
     /** @param {AbortSignal} signal */
     async load(signal) {
       ({ entries, isCut } = await loadEntries(context, folder, limit, signal));
-      const visible = table.visible(entries).slice(0, 800);
-      const revisions = visible.map(({ revision }) => revision);
+      const visible = table.visible(entries);
+      const revisions = visible.slice(0, TIMES_MAX).map(({ revision }) => revision);
       const applied = await cluster.times(revisions, signal);
       times = new Map(revisions.map((revision, index) => [revision, applied[index]]));
       previews = await loadPreviews(cluster, visible.filter((entry) => entry.keys === 0), previews, signal);
@@ -119,8 +125,8 @@ function folderPart(context, name) {
         limit += ENTRIES;
         refresh();
       };
-      const create = !name.startsWith(INTERNAL) && permissions.writable(starting(folder)) && editor.button();
-      const none = `No ${isKey ? "other " : ""}keys with this prefix${permissions.isRoot ? "" : ` that ${cluster.user} may read`}.`;
+      const create = permissions.creatable(starting(folder)) && editor.button();
+      const none = `No ${isKey ? "other " : ""}keys with this prefix.`;
       return [
         editor.form(),
         entries.length > 0 ? table.view(entries, create) : [empty(none), create],
@@ -128,6 +134,11 @@ function folderPart(context, name) {
       ];
     },
   };
+}
+
+/** @param {string | undefined} start of a value */
+function preview(start) {
+  return start?.trim() ? h("code", {}, start) : h("span", { class: "quiet" }, start === undefined ? "not loaded yet" : start ? "(white space)" : "(empty)");
 }
 
 /**

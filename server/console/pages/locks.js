@@ -8,7 +8,7 @@ import { below } from "../lib/keys.js";
 import { loadLocks } from "../lib/lists.js";
 import { asCommand, empty, facts, link, section, state } from "../lib/parts.js";
 import { Table } from "../lib/table.js";
-import { ago, count, hex, span, successorWait, who } from "../lib/text.js";
+import { ago, count, hex, now, span, successorWait, who } from "../lib/text.js";
 import { jobResult, lastRun, loadJobs } from "./jobs.js";
 
 /** @typedef {import("../lib/dom.js").Child} Child */
@@ -24,7 +24,6 @@ export function locks(context) {
   /** @type {any[]} */
   let known = [];
   let isCut = false;
-  const holderNames = (/** @type {any} */ { holders = [] }) => holders.map((/** @type {any} */ { labels, owner_id }) => who(labels, owner_id)).join(" ");
   /** @type {Table<any>} */
   const table = new Table(redraw, {
     name: "Locks",
@@ -47,16 +46,18 @@ export function locks(context) {
         changed();
       }),
     view() {
-      const none = permissions.isRoot
-        ? empty("No locks have holders or waiters. ", h("code", {}, "tenure lock NAME -- COMMAND"), " acquires a lock.")
-        : empty(`No locks that ${cluster.user} may read have holders or waiters.`);
       return [
-        known.length > 0 ? table.view(known) : none,
+        known.length > 0 ? table.view(known) : empty("No locks with holders or waiters. ", h("code", {}, "tenure lock NAME -- COMMAND"), " acquires a lock."),
         isCut && h("p", { class: "quiet" }, `Showing the first ${known.length}. Run "tenure ls locks" to list all.`),
         asCommand(cluster.address, ["ls", "locks"], "/v1/locks/list"),
       ];
     },
   };
+}
+
+/** @param {any} lock */
+export function holderNames({ holders = [] }) {
+  return holders.map((/** @type {any} */ { labels, owner_id }) => who(labels, owner_id)).join(" ");
 }
 
 /**
@@ -76,12 +77,16 @@ export function lockState(lock) {
   return state("good", `${verb} ${who(first.labels, first.owner_id)}${others}${permits}`);
 }
 
+/** @type {import("../main.js").Opener} */
+export const job = (context, name) => lock(context, name, true);
+
 /**
  * @param {Context} context
  * @param {string} name
+ * @param {boolean} [isJob] whether the reader expects a job
  * @returns {Page}
  */
-export function lock(context, name) {
+export function lock(context, name, isJob = false) {
   const { cluster, changed } = context;
   /** @type {any} */
   let told = {};
@@ -89,7 +94,7 @@ export function lock(context, name) {
   /** @type {any} */
   let job;
   const body = { name, limit: 1_000 };
-  const passed = () => (Date.now() - since) / 1_000;
+  const passed = () => Math.max(0, now() - since) / 1_000;
   const holderList = holderTable(context, name, () => told, passed);
   const queue = queueTable(context, name, () => told.waiters);
   const history = new History(context, name, ["LOCK", "JOB"]);
@@ -98,7 +103,7 @@ export function lock(context, name) {
     follow: (signal) =>
       reload(cluster, signal, [below("lock", { name })], async () => {
         told = await cluster.call("/v1/locks/inspect", body, signal);
-        since = Date.now();
+        since = now();
         [job] = (await loadJobs(context, signal, name)).items;
         await history.load(signal);
         changed();
@@ -107,7 +112,8 @@ export function lock(context, name) {
       const { lock, holders = [], waiters = [], policy = {} } = told;
       return [
         job && [h("p", { key: "job", class: "summary" }, "Last run: ", jobResult(job)), lastRun(job)],
-        (!job || holders.length > 0 || lock?.delay || lock?.revoked) && h("p", { key: "lock", class: "summary" }, why(name, told, passed())),
+        isJob && !job && empty(`No run of a job named ${name} is recorded.`),
+        (!(job || isJob) || holders.length > 0 || lock?.delay || lock?.revoked) && h("p", { key: "lock", class: "summary" }, why(name, told, passed())),
         holders.length > 0 && section("Held by", holderList.view(holders)),
         waiters.length > 0 && section(`Queue: ${count(lock?.waiter_count, "waiter")}`, queue.view(waiters)),
         facts([
@@ -116,7 +122,7 @@ export function lock(context, name) {
           ["Maximum queue length", policy.queue_max],
         ]),
         history.view(),
-        asCommand(cluster.address, ["show", name], "/v1/locks/inspect", body),
+        asCommand(cluster.address, ["show"], "/v1/locks/inspect", body, name),
       ];
     },
   };
@@ -197,17 +203,21 @@ function asking(context, name, holder) {
  * @param {any} told
  * @returns {import("../lib/actions.js").Action}
  */
-function breaking(context, name, holder, { waiters = [], policy = {} }) {
+function breaking(context, name, holder, { lock, waiters = [], policy = {} }) {
   const holderName = who(holder.labels, holder.owner_id);
   const delay = Number(policy.delay_s ?? 0);
-  const when = delay > 0 ? `after a delay of ${span(delay)}` : "next";
+  const others = Number(lock.holder_count) - 1;
+  const [next] = waiters;
+  // Other holders, or other locks that it requests, can keep the first waiter in the queue.
+  const future = others > 0 || next?.locks?.length > 1 ? "is first in the queue" : `acquires it ${delay > 0 ? `after a delay of ${span(delay)}` : "next"}`;
   return {
     label: "Break",
     isPermitted: context.permissions.isRoot,
     isDestructive: true,
     says: [
       `Revokes ${name} from ${holderName} (token ${holder.token}). `,
-      waiters[0] ? `${who(waiters[0].labels, waiters[0].owner_id)} acquires it ${when}. ` : "There are no waiters. ",
+      others > 0 && `${count(others, "other holder keeps", "other holders keep")} it. `,
+      next ? `${who(next.labels, next.owner_id)} ${future}. ` : "There are no waiters. ",
       "The holder's guarded writes will fail. Make sure that its other work has stopped.",
     ],
     fields: [REASON],

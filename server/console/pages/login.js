@@ -12,11 +12,12 @@ let failure = "";
 
 /**
  * @param {Cluster} cluster
+ * @param {string} reason why a login is required
  * @param {() => void} open is called after a successful login
  * @param {() => void} redraw
  * @returns {Child}
  */
-export function loginForm(cluster, open, redraw) {
+export function loginForm(cluster, reason, open, redraw) {
   /** @param {SubmitEvent} event */
   const onsubmit = async (event) => {
     event.preventDefault();
@@ -34,6 +35,7 @@ export function loginForm(cluster, open, redraw) {
     "form",
     { key: "login", class: "card login", onsubmit },
     h("h1", {}, "Log in"),
+    h("p", { role: "status" }, reason),
     h("label", {}, "User", h("input", { name: "name", autocomplete: "username", autocapitalize: "off", required: true })),
     h("label", {}, "Password", h("input", { name: "password", type: "password", autocomplete: "current-password" })),
     failure && h("p", { role: "alert", class: "failed" }, failure),

@@ -1,10 +1,9 @@
 /** The members of the cluster. */
 
-import { Failure } from "../lib/cluster.js";
+import { downloadBackup } from "../lib/backup.js";
 import { h } from "../lib/dom.js";
 import { reload } from "../lib/follow.js";
-import { memberState, quorumOf, quotaBar } from "../lib/health.js";
-import { bytes } from "../lib/keys.js";
+import { memberState, quotaBar } from "../lib/health.js";
 import { asCommand, section } from "../lib/parts.js";
 import { Table } from "../lib/table.js";
 import { count, hex, messageOf, size, word } from "../lib/text.js";
@@ -15,8 +14,6 @@ import { count, hex, messageOf, size, word } from "../lib/text.js";
 /** @typedef {import("../main.js").Context} Context */
 /** @typedef {import("../main.js").Page} Page */
 
-/** Time that a browser has to write a download to the disk, in milliseconds. */
-const DOWNLOAD_MAX = 600_000;
 /** Time that another member has to tell its state, in milliseconds. */
 const PATIENCE = 2_000;
 
@@ -28,7 +25,17 @@ export function members(context) {
   const { cluster, actions, permissions, redraw, changed } = context;
   /** @type {Map<string, any>} what the members that this browser reaches say about themselves, by id */
   let statuses = new Map();
-  let backup = "";
+  let backup = { text: "", isBusy: false };
+
+  const tell = (/** @type {string} */ text, isBusy = true) => {
+    backup = { text, isBusy };
+    redraw();
+  };
+  const save = async (/** @type {MouseEvent} */ event) => {
+    if (backup.isBusy || event.detail > 1) return;
+    tell("Waiting for the member…");
+    tell(await downloadBackup(cluster, tell).catch((error) => `The backup was not saved: ${messageOf(error)}.`), false);
+  };
 
   const statusOf = (/** @type {Member} */ { id }) => [context.health()?.status, statuses.get(id)].find((status) => status?.member === id);
   const offered = (/** @type {Member} */ member) => {
@@ -45,7 +52,7 @@ export function members(context) {
       { title: "Member", class: "name", cell: ({ name, id }) => [name, h("small", {}, hex(id))] },
       { title: "State", class: "bare", cell: memberState },
       { title: "Client URLs", class: "bare", cell: ({ addresses }) => addresses.map((url) => h("div", {}, h("code", {}, url))) },
-      { title: "Version", cell: (member) => statusOf(member)?.version },
+      { title: "Version", cell: (member) => statusOf(member)?.version ?? h("span", { class: "quiet" }, "unknown") },
       { title: "Data size", class: "bare health", cell: (member) => usage(statusOf(member)) },
       { title: "Actions", class: "actions", cell: offered },
     ],
@@ -65,26 +72,21 @@ export function members(context) {
       const health = context.health();
       if (!health) return undefined;
 
-      const { voters, reachable, needed } = quorumOf(health);
+      const { voters, reachable = 0, needed = 0 } = health.quorum ?? {};
       const margin = reachable >= needed ? ` The cluster can lose ${reachable > needed ? reachable - needed : "no"} more.` : "";
       const alarms = health.alarms.map(({ member, id, alarm }) => [
         h("p", { class: "banner bad" }, `${member} has raised the alarm ${word(alarm)}. `, actions.button(`alarm ${id} ${alarm}`, disarming(context, id, alarm))),
         actions.form(`alarm ${id} ${alarm}`),
       ]);
-      const save = () =>
-        saveBackup(cluster, (text) => {
-          backup = text;
-          redraw();
-        });
       return [
-        h("p", { class: "summary" }, `${reachable} of ${count(voters, "voting member")} up, as seen from ${health.asked?.name}. A quorum needs ${needed}.${margin}`),
+        health.quorum && h("p", { class: "summary" }, `${reachable} of ${count(voters, "voting member")} up, as seen from ${health.asked?.name}. A quorum needs ${needed}.${margin}`),
         alarms,
         table.view(health.members),
         permissions.isRoot &&
           section(
             "Backup",
             h("p", {}, "A point-in-time snapshot of all keys, leases, locks and users. ", h("code", {}, "tenure snapshot restore"), " creates a new cluster from it."),
-            h("p", {}, h("button", { type: "button", onclick: save }, "Download a backup"), " ", h("span", { role: "status" }, backup)),
+            h("p", {}, h("button", { type: "button", "aria-disabled": String(backup.isBusy), onclick: save }, "Download a backup"), " ", h("span", { role: "status" }, backup.text)),
           ),
         asCommand(cluster.address, ["endpoint", "status", "--cluster"], "/v3/maintenance/status"),
       ];
@@ -97,7 +99,7 @@ export function members(context) {
  * @returns {Child}
  */
 function usage(status) {
-  if (!status) return undefined;
+  if (!status) return h("span", { class: "quiet" }, "unknown");
   const { data_bytes: used, quota_bytes: quota } = status;
   return quota ? [quotaBar(used / quota), h("small", {}, `${size(used)} of ${size(quota)}`)] : size(used);
 }
@@ -143,7 +145,7 @@ function buttons({ cluster, permissions, health }, member, leader) {
     label: "Remove",
     isPermitted,
     isDestructive: true,
-    says: `Permanently removes ${member.name} from the cluster and stops it. Its ID cannot be reused.`,
+    says: `Permanently removes ${member.name} from the cluster and stops it. Its ID cannot be reused. The cluster refuses this as unhealthy if the reachable members would not remain a quorum.`,
     fields: [{ name: "name", label: `Type ${member.name} to confirm`, must: member.name }],
     run: async () => {
       await cluster.call("/v3/cluster/member/remove", { ID: member.id });
@@ -169,37 +171,4 @@ function disarming({ cluster, permissions }, id, alarm) {
       return `The alarm of member ${hex(id)} was cleared.`;
     },
   };
-}
-
-/**
- * Downloads a backup, and tells how far it is.
- *
- * @param {import("../lib/cluster.js").Cluster} cluster
- * @param {(text: string) => void} tell
- */
-async function saveBackup(cluster, tell) {
-  /** @type {Blob[]} */
-  const pieces = [];
-  let length = 0;
-  let rest = "";
-  const ending = new AbortController();
-  try {
-    for await (const { blob, remaining_bytes = "0" } of cluster.stream("/v3/maintenance/snapshot", [{}], ending.signal)) {
-      const piece = new Blob([/** @type {Uint8Array<ArrayBuffer>} */ (bytes(blob))]);
-      length += piece.size;
-      pieces.push(piece);
-      rest = remaining_bytes;
-      tell(`${size(length)} downloaded, ${size(rest)} remaining`);
-    }
-    if (rest !== "0") throw new Failure("the backup is incomplete; retry the download", "away");
-  } catch (error) {
-    tell(messageOf(error));
-    return;
-  }
-  const file = document.createElement("a");
-  file.href = URL.createObjectURL(new Blob(pieces));
-  file.download = `tenure-${new Date().toISOString().slice(0, 19).replaceAll(":", "-")}.db`;
-  file.click();
-  setTimeout(() => URL.revokeObjectURL(file.href), DOWNLOAD_MAX);
-  tell(`${size(length)} saved as ${file.download}`);
 }

@@ -5,17 +5,16 @@ import { h } from "../lib/dom.js";
 import { WATCH_PAUSE, reload, repeat } from "../lib/follow.js";
 import { memberKind, memberState, nameOf, quotaBar } from "../lib/health.js";
 import { loadInventory } from "../lib/inventory.js";
-import { asCommand, empty, link, section, state, time } from "../lib/parts.js";
+import { URGENCY, asCommand, empty, link, section, state, time } from "../lib/parts.js";
 import { currentReport } from "../lib/problems.js";
 import { recent } from "../lib/recent.js";
 import { countsOf, shares } from "../lib/registry.js";
-import { count, now, size } from "../lib/text.js";
-import { electionKind } from "./elections.js";
+import { count, size } from "../lib/text.js";
+import { electionCondition } from "./elections.js";
 import { problemRow, verdict } from "./issues.js";
 
 /** @typedef {import("../lib/dom.js").Child} Child */
 /** @typedef {import("../lib/health.js").Health} Health */
-/** @typedef {import("../lib/parts.js").Kind} Kind */
 /** @typedef {import("../lib/recent.js").Happening} Happening */
 /** @typedef {import("../lib/registry.js").Service} Service */
 /** @typedef {import("../main.js").Context} Context */
@@ -24,6 +23,7 @@ import { problemRow, verdict } from "./issues.js";
 /** Problems and events that are shown until all are requested. */
 const PROBLEMS = 6;
 const EVENTS = 12;
+const MEMBER_STATES = { good: "up", doubtful: "with a warning", bad: "failing", idle: "idle" };
 
 /**
  * @param {Context} context
@@ -95,18 +95,19 @@ export function overview(context) {
  * @returns {Child}
  */
 function cards({ services, elections, locks }, health) {
-  /** @type {<T>(items: T[], kindOf: (item: T) => Kind, names: Partial<Record<Kind, string>>) => ReturnType<typeof shares>} */
-  const tally = (items, kindOf, names) =>
-    Object.entries(names).map(([kind, name]) => ({ kind: /** @type {Kind} */ (kind), name, count: items.filter((item) => kindOf(item) === kind).length }));
+  const tally = (/** @type {import("../lib/problems.js").Condition[]} */ conditions = []) =>
+    [...Map.groupBy(conditions, ({ kind, text }) => `${kind} ${text}`).values()]
+      .flatMap((same) => same.slice(0, 1).map(({ kind, text }) => ({ kind, name: text, count: same.length })))
+      .sort((one, other) => URGENCY[other.kind] - URGENCY[one.kind]);
   const instances = countsOf([]);
-  for (const { kind, count: number } of (services ?? []).flatMap(({ counts }) => shares(counts))) instances[kind] += number;
+  for (const { group, count: number } of (services ?? []).flatMap(({ counts }) => shares(counts))) instances[group] += number;
   const total = (services ?? []).reduce((sum, service) => sum + service.total, 0);
 
   return [
-    card("members", "member", health?.members, tally(health?.members ?? [], memberKind, { good: "up", doubtful: "with a warning", bad: "failing" })),
+    card("members", "member", health?.members, tally(health?.members.map(memberKind).map((kind) => ({ kind, text: MEMBER_STATES[kind] })))),
     card("services", "service", services, shares(instances), count(total, "instance")),
-    card("elections", "election", elections, tally(elections ?? [], electionKind, { good: "with a leader", doubtful: "starting or unstable", bad: "leaderless", idle: "vacated" })),
-    card("locks", "lock", locks, tally(locks ?? [], (lock) => (lock.waiter_count ? "idle" : "good"), { good: "without waiters", idle: "with waiters" })),
+    card("elections", "election", elections, tally(elections?.map(electionCondition))),
+    card("locks", "lock", locks, tally(locks?.map((lock) => (lock.waiter_count ? { kind: "idle", text: "with waiters" } : { kind: "good", text: "without waiters" })))),
   ];
 }
 
@@ -114,12 +115,12 @@ function cards({ services, elections, locks }, health) {
  * @param {string} page
  * @param {string} noun
  * @param {unknown[] | undefined} items
- * @param {ReturnType<typeof shares>} parts
+ * @param {Parameters<typeof bar>[0]} parts
  * @param {string} [note]
  * @returns {Child}
  */
 function card(page, noun, items, parts, note) {
-  const legend = parts.filter((part) => part.count > 0).map((part) => [state(part.kind, `${part.count.toLocaleString("en")} ${part.name}`), " "]);
+  const legend = parts.map((part) => [state(part.kind, `${part.count.toLocaleString("en")} ${part.name}`), " "]);
   return h(
     "a",
     { key: page, class: "card", href: `#/${page}` },
@@ -136,7 +137,7 @@ function card(page, noun, items, parts, note) {
  * @param {Health} health
  * @returns {Child}
  */
-function charts(samples, { status: { data_bytes: used, quota_bytes: quota } }) {
+function charts(samples, { status: { data_bytes: used, quota_bytes: quota, unix_ms: latest } }) {
   const times = samples.map(({ unix_ms }) => unix_ms);
   const line = (/** @type {string} */ name) => samples.map((sample) => sample[name]);
   const digits = (/** @type {number} */ value) => value.toLocaleString("en", { maximumFractionDigits: value < 10 ? 1 : 0 });
@@ -151,7 +152,7 @@ function charts(samples, { status: { data_bytes: used, quota_bytes: quota } }) {
       title: "Data size",
       note: quota ? `${digits(share * 100)}% of ${size(quota)}` : "no quota",
       format: size,
-      times: [...times, now()],
+      times: [...times, latest],
       lines: [[...line("data_bytes"), used]],
       footer: quota && quotaBar(share),
     }),

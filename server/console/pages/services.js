@@ -6,7 +6,7 @@ import { History } from "../lib/history.js";
 import { below } from "../lib/keys.js";
 import { URGENCY, asCommand, chips, empty, facts, labelTexts, link, listed, state, time, unbroken } from "../lib/parts.js";
 import { conditionState } from "../lib/problems.js";
-import { countsOf, healthBar, hostAndPort, instanceKind, instanceText, loadServices, protectionEnd, serviceCondition, serviceOf, shares, trafficShare } from "../lib/registry.js";
+import { countsOf, healthBar, hostAndPort, instanceKind, instanceText, loadServices, serviceCondition, serviceOf, servingOf, shares, trafficShare } from "../lib/registry.js";
 import { Table } from "../lib/table.js";
 import { byName, count, span } from "../lib/text.js";
 import { checkState, instanceActions, instancePage, instanceState, loadChecks } from "./instance.js";
@@ -52,11 +52,8 @@ export function services(context) {
         changed();
       }),
     view() {
-      const none = permissions.isRoot
-        ? empty("No service is registered. ", h("code", {}, "tenure register NAME --port PORT -- COMMAND"), " adds an instance.")
-        : empty(`No service that ${cluster.user} may read is registered.`);
       return [
-        known.length > 0 ? table.view(known) : none,
+        known.length > 0 ? table.view(known) : empty("No services. ", h("code", {}, "tenure register NAME --port PORT -- COMMAND"), " adds an instance."),
         isCut && h("p", { class: "quiet" }, "There are too many instances to load all. Some services lack their labels and warnings here."),
         asCommand(cluster.address, ["ls", "services"], "/v1/registry/services"),
       ];
@@ -74,7 +71,7 @@ function serviceState(service) {
  * @returns {Child}
  */
 export function instanceSummary(counts) {
-  const serving = counts.good + counts.doubtful;
+  const serving = servingOf(counts);
   const total = serving + counts.bad + counts.idle;
   const others = shares(counts).filter(({ kind }) => kind !== "good").map((share) => `, ${share.count} ${share.name}`);
   return [healthBar(counts), h("small", {}, `${serving.toLocaleString("en")} of ${total.toLocaleString("en")} receive traffic`, others)];
@@ -133,7 +130,7 @@ export function service(context, name) {
           ["Deregister lost instances after", policy.deregister_after_s && span(Number(policy.deregister_after_s))],
         ]),
         history.view(),
-        asCommand(cluster.address, ["show", name], "/v1/registry/lookup", { services: { service: name } }),
+        asCommand(cluster.address, ["show"], "/v1/registry/lookup", { services: { service: name } }, name),
       ];
     },
   };
@@ -157,7 +154,7 @@ function protectionNotice(context, service) {
     { key: "protection", class: "banner" },
     h("p", {}, `Mass-loss protection is active: ${count(protection.lost, "instance")} of ${protection.instances} stopped responding at `, time(protection.since_unix_ms), "."),
     kept.length > 0 && h("p", {}, "The cause may be a network failure, so it keeps ", listed(kept, instanceLink), "."),
-    h("p", {}, "It ends at ", protectionEnd(service), early, "."),
+    h("p", {}, "It ends at ", time(protection.until_unix_ms), early, "."),
     context.actions.button("protection", ending(context, name, protection)),
     context.actions.form("protection"),
   );
@@ -239,7 +236,7 @@ export function instanceTable(context, owner, checkOf) {
 function ending({ cluster, permissions }, service, protection) {
   return {
     label: "End protection",
-    isPermitted: permissions.isRoot && !cluster.isLeaderless,
+    isPermitted: permissions.isRoot,
     isDestructive: true,
     says: `Immediately marks the unresponsive instances of ${service} as lost (${count(protection.lost, "instance")} when protection started). They will receive no more traffic.`,
     fields: [{ name: "name", label: `Type ${service} to confirm`, must: service }],

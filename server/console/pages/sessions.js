@@ -4,23 +4,21 @@ import { REASON } from "../lib/actions.js";
 import { h } from "../lib/dom.js";
 import { reload } from "../lib/follow.js";
 import { below, bytes, legible, shown } from "../lib/keys.js";
+import { loadSessions } from "../lib/lists.js";
 import { asCommand, chips, empty, facts, labelTexts, link, section } from "../lib/parts.js";
 import { Table } from "../lib/table.js";
-import { ago, hex, span, successorWait, who, word } from "../lib/text.js";
+import { ago, count, hex, span, successorWait, who, word } from "../lib/text.js";
 
 /** @typedef {import("../lib/dom.js").Child} Child */
 /** @typedef {import("../main.js").Context} Context */
 /** @typedef {import("../main.js").Page} Page */
 
-/** Sessions in one answer, and answers that the list loads at most. */
-const PAGE = 1_000;
-const PAGES_MAX = 10;
-
 /**
  * @param {Context} context
  * @returns {Page}
  */
-export function sessions({ cluster, redraw, changed }) {
+export function sessions(context) {
+  const { cluster, redraw, changed } = context;
   const nameOf = (/** @type {any} */ { id, labels }) => who(labels, hex(id));
   const otherLabels = (/** @type {any} */ { labels }) => labelTexts(labels).filter((label) => !/^(host|pid|command)=/u.test(label));
   /** @type {Table<any>} */
@@ -45,22 +43,12 @@ export function sessions({ cluster, redraw, changed }) {
     title: "Sessions",
     follow: (signal) =>
       reload(cluster, signal, [below("session")], async () => {
-        /** @type {any[]} */
-        const all = [];
-        let after = "0";
-        for (let page = 0; page < PAGES_MAX; page++) {
-          const { sessions = [], next = "0" } = await cluster.call("/v1/sessions/list", { limit: PAGE, after }, signal);
-          all.push(...sessions);
-          after = next;
-          if (next === "0") break;
-        }
-        isCut = after !== "0";
-        known = all;
+        ({ items: known, isCut } = await loadSessions(context, signal));
         changed();
       }),
     view() {
       return [
-        known.length > 0 ? table.view(known) : empty("No session is open. Every process that holds a lock, campaigns in an election or registers an instance has one."),
+        known.length > 0 ? table.view(known) : empty("No session is open. Every process that holds a lock or campaigns in an election has one."),
         isCut && h("p", { class: "quiet" }, `Showing the first ${known.length}. Run "tenure ls sessions" to list all.`),
         asCommand(cluster.address, ["ls", "sessions"], "/v1/sessions/list"),
       ];
@@ -144,7 +132,7 @@ function killing({ cluster, permissions }, id, name, number) {
     label: "Kill",
     isPermitted: permissions.isRoot,
     isDestructive: true,
-    says: `Ends the session of ${name} and deletes its ${number} keys, including its registrations. Its locks and leaderships pass to their successors.`,
+    says: `Ends the session of ${name} and deletes its ${count(number, "key")}. Its instances are lost, and its locks and leaderships pass to their successors.`,
     fields: [REASON],
     run: async ({ reason }) => {
       const { killed, max_wait_s } = await cluster.call("/v1/sessions/kill", { session: id, reason, by: cluster.user || "console" });

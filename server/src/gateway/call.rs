@@ -37,6 +37,8 @@ const FORWARDED_HEADERS: [HeaderName; 4] = [
     HeaderName::from_static("tenure-cluster-id"),
 ];
 const METADATA_PREFIX: &str = "grpc-metadata-";
+/// Metadata that says whether a quorum has confirmed a backup. It becomes a header.
+const FRESHNESS: HeaderName = HeaderName::from_static("tenure-freshness");
 const JSON: &str = "application/json";
 /// Size up to which a request is parsed on the runtime's thread.
 const INLINE_BYTES_MAX: usize = 16 << 10;
@@ -91,7 +93,10 @@ async fn convert(route: &Route, response: Response<Body>) -> Response<Body> {
         return if route.server_streaming { stream_error(&status) } else { unary_error(&status) };
     }
 
-    to_json_response(route, response.into_body()).await
+    let (head, body) = response.into_parts();
+    let mut response = to_json_response(route, body).await;
+    response.headers_mut().extend(head.headers.get(FRESHNESS).map(|value| (FRESHNESS, value.clone())));
+    response
 }
 
 /// Makes a unary call with the caller's credentials.

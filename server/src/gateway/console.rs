@@ -5,7 +5,7 @@
 //! | path           | response                                                                    |
 //! |----------------|----------------------------------------------------------------------------|
 //! | `/ui/`         | the console                                                                |
-//! | `/ui/settings` | whether it may change anything, and the members' addresses                 |
+//! | `/ui/settings` | whether it may change anything, the members' addresses, and the caller     |
 //! | `/ui/status`   | the leader, the members and what is wrong, as this member sees them        |
 //! | `/ui/activity` | recent request rates, latencies, data sizes and changes of the leader      |
 //! | `/ui/times`    | the times at which this member applied the given revisions                 |
@@ -15,6 +15,7 @@
 //! All addresses are relative, so that a proxy can serve the console below a path prefix.
 
 mod activity;
+mod caller;
 mod monitor;
 
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -53,6 +54,7 @@ const FILES: &[(&str, &[u8])] = files![
     "icon.svg",
     "index.html",
     "lib/actions.js",
+    "lib/backup.js",
     "lib/charts.js",
     "lib/cluster.js",
     "lib/difference.js",
@@ -130,7 +132,7 @@ pub async fn handle(shared: &Shared, request: Request<Body>) -> Response<Body> {
         ("decode", &Method::POST) => json_response(decode(shared, &head, body).await),
         ("times", &Method::POST) => json_response(times(shared, &head, body).await),
         (_, &Method::GET | &Method::HEAD) => match name {
-            "settings" => json_response(Ok(settings_json(shared).to_string())),
+            "settings" => json_response(Ok(settings_json(shared, &head).await.to_string())),
             "status" => json_response(Ok(shared.monitor.status().await.to_string())),
             "activity" => json_response(Ok(shared.monitor.activity().to_string())),
             _ => serve_file(shared, if name.is_empty() { "index.html" } else { name }, &head.headers),
@@ -243,7 +245,8 @@ pub fn is_member_origin(shared: &Shared, page_origin: &str, host: &str) -> bool 
 
 /// Builds the body of `/ui/settings`. Without `--console`, the console is read-only unless
 /// authentication is enabled.
-fn settings_json(shared: &Shared) -> Value {
+async fn settings_json(shared: &Shared, head: &Parts) -> Value {
+    let caller = caller::describe(shared, head).await;
     let (allows_changes, hint) = match shared.http.console {
         Some(Console::Full) => (true, ""),
         None if shared.pages.auth_enabled() => (true, ""),
@@ -258,6 +261,7 @@ fn settings_json(shared: &Shared) -> Value {
         "hint": hint,
         "members": member_origins(shared),
         "auth": shared.pages.auth_enabled(),
+        "caller": caller,
     })
 }
 

@@ -1,13 +1,33 @@
 /** Talks to the three members that `clients/conformance/cluster.py` runs. */
 
 import assert from "node:assert/strict";
-import { execFileSync } from "node:child_process";
+import { execFileSync, spawn } from "node:child_process";
+import { setTimeout as sleep } from "node:timers/promises";
 
-const { TENURE_ENDPOINTS = "", TENURE_FAULTS = "" } = process.env;
+const { TENURE = "tenure", TENURE_ENDPOINTS = "", TENURE_FAULTS = "" } = process.env;
 
 export const members = TENURE_ENDPOINTS.split(",").map((endpoint) => `http://${endpoint}`);
 
 export const fault = (...words) => execFileSync(TENURE_FAULTS, words, { encoding: "utf8" });
+
+/** Runs `tenure` to its end, and returns its output. */
+export const run = (...words) => execFileSync(TENURE, words, { encoding: "utf8", stdio: "pipe" });
+
+/** Runs `tenure` until a test has ended. */
+export function keepRunning(context, ...words) {
+  const command = spawn(TENURE, words, { stdio: "ignore" });
+  context.after(() => command.kill("SIGKILL"));
+  return command;
+}
+
+/** Repeats a check until it returns something, and returns that. */
+export async function until(check) {
+  for (const deadline = Date.now() + 60_000; Date.now() < deadline; await sleep(50)) {
+    const result = await check();
+    if (result) return result;
+  }
+  throw new Error(`timed out: ${check}`);
+}
 
 export const call = (path, body) => callAt(members[0], path, body);
 

@@ -1,52 +1,28 @@
 /** Drives the web console over TLS, as a user with few permissions. */
 
 import assert from "node:assert/strict";
-import { execFileSync, spawn } from "node:child_process";
-import { mkdtempSync, rmSync } from "node:fs";
-import { createServer } from "node:net";
-import { tmpdir } from "node:os";
+import { execFileSync } from "node:child_process";
 import { after, before, test } from "node:test";
 
 import { launch, newPage } from "./browser.mjs";
+import { startMember } from "./member.mjs";
 
-const { TENURE = "tenure", TENURED = "tenured" } = process.env;
+const { TENURE = "tenure" } = process.env;
 
-const home = mkdtempSync(`${tmpdir()}/tenure-console-`);
 let address;
 let server;
 let browser;
 let page;
 const errors = [];
 
-/** Returns a port that is free now. */
-async function freePort() {
-  const listener = createServer().listen(0, "127.0.0.1");
-  await new Promise((resolve) => listener.once("listening", resolve));
-  const { port } = listener.address();
-  await new Promise((resolve) => listener.close(resolve));
-  return port;
-}
-
 function tenure(...words) {
-  const trust = ["--endpoints", address, "--cacert", `${home}/fixtures/client/cert.pem`];
+  const trust = ["--endpoints", address, "--cacert", `${server.home}/fixtures/client/cert.pem`];
   return execFileSync(TENURE, [...words, ...trust], { encoding: "utf8" });
 }
 
 before(async () => {
-  const [client, peer] = [await freePort(), await freePort()];
-  address = `https://127.0.0.1:${client}`;
-  const peers = `http://127.0.0.1:${peer}`;
-  const flags = [`--data-dir=${home}`, "--auto-tls", `--listen-client-urls=${address}`, `--advertise-client-urls=${address}`];
-  flags.push(`--listen-peer-urls=${peers}`, `--initial-advertise-peer-urls=${peers}`, `--initial-cluster=default=${peers}`);
-  server = spawn(TENURED, flags, { stdio: ["ignore", "ignore", "pipe"] });
-  await new Promise((resolve, reject) => {
-    let log = "";
-    server.stderr.on("data", (text) => {
-      log += text;
-      if (log.includes("ready to serve")) resolve();
-    });
-    server.once("exit", () => reject(new Error(log)));
-  });
+  server = await startMember({ scheme: "https", flags: ["--auto-tls"] });
+  ({ address } = server);
   tenure("user", "add", "root:secret-of-root", "--role", "root");
   tenure("user", "add", "app:secret-of-app", "--role", "app:readwrite:/app/");
   tenure("grant", "app", "lock", "jobs/");
@@ -69,8 +45,7 @@ before(async () => {
 
 after(async () => {
   await browser?.close();
-  server?.kill("SIGKILL");
-  rmSync(home, { recursive: true, force: true });
+  await server?.stop();
 });
 
 const open = (path) => page.evaluate(`location.hash = "#/${path}"`);
@@ -87,7 +62,7 @@ async function login(password) {
 test("a restricted user sees and is offered only what is permitted, over TLS", async () => {
   await page.goto(`${address}/ui/`);
   await login("secret-of-app");
-  await appears("Only what you may read is included.");
+  await appears("Partial view: only what app may read is included.");
   await appears("web registered instance web-1");
 
   await open("services");

@@ -336,9 +336,9 @@ test("an election shows missing reports, a starting leader and a failed term", a
 test("a refused action is shown as a failure", async () => {
   await open("services/accounts?instance=accounts-1");
   await press("Drain");
-  await call("/v1/registry/set-instance", { service: "accounts", id: "accounts-1", weight: 7 });
+  await call("/v1/registry/register", { registration: { service: "accounts", id: "accounts-1", incarnation: 2, ttl_s: 3600 }, takeover: true });
   await page.keyboard.press("Enter");
-  await page.locator(".failed", { hasText: "accounts-1 was modified concurrently." }).waitFor();
+  await page.locator(".failed", { hasText: "accounts-1 has restarted" }).waitFor();
 });
 
 test("the latest checks of remote instances are shown", async () => {

@@ -76,6 +76,7 @@ fn console_actions_require_auth_or_full_mode() {
         assert!(head.contains(" 200 "), "{path}");
     }
     assert_eq!(settings(port)["actions"], json!(true));
+    assert_eq!(settings(port)["caller"], json!({ "refusal": "Authentication is enabled." }));
 }
 
 #[test]
@@ -93,6 +94,9 @@ fn status_names_the_unreachable_members_without_a_quorum() {
         status["leaderless_since_unix_ms"].is_u64() && reachable(status) == 1
     });
     assert_eq!((&status["leader"], status["members"].as_array().unwrap().len()), (&Value::Null, 3));
+    let quorum = &status["quorum"];
+    assert_eq!((&quorum["voters"], &quorum["needed"]), (&json!(3), &json!(2)));
+    assert_eq!(quorum["missing"].as_array().unwrap().len(), 2);
 }
 
 #[test]

@@ -26,7 +26,7 @@ const TICK_GAP_MAX_MS: u64 = 3_000;
 const CATCH_UP_MS: u64 = 2_000;
 
 pub struct Monitor {
-    view: Arc<View>,
+    pub(super) view: Arc<View>,
     consensus: Consensus,
     members: Members,
     peers: Peers,
@@ -137,6 +137,10 @@ impl Monitor {
         });
         let members: Value = members.collect();
 
+        let voters: Vec<u64> = self.consensus.roster().voters().collect();
+        let is_missing = |voter: &&u64| applied_indexes.iter().all(|(id, _)| id != *voter);
+        let missing: Value = voters.iter().filter(is_missing).map(u64::to_string).collect();
+
         // The console has its own message for a missing leader.
         let problem =
             self.consensus.health().borrow().problem.filter(|problem| *problem != Problem::NoLeader);
@@ -158,6 +162,7 @@ impl Monitor {
             "leaderless_since_unix_ms": leaderless_since,
             "problem": problem.map(|problem| problem.to_string()),
             "members": members,
+            "quorum": { "voters": voters.len(), "needed": voters.len() / 2 + 1, "missing": missing },
             "alarms": alarms.collect::<Value>(),
             "data_bytes": size.total,
             "compactable_bytes": if self.compacts_when_full { size.total - size.live } else { 0 },

@@ -1,0 +1,132 @@
+/** Tests that an action changes what its form has shown, and that its outcome says what is true afterwards. */
+
+import assert from "node:assert/strict";
+
+import { call, expire, fault, keepRunning, openSession, register, run, stand, until } from "./cluster.mjs";
+import { testInTab } from "./tab.mjs";
+
+const leaderOf = async (name) => {
+  const { vacant, term } = await call("/v1/elections/leader", { name });
+  return vacant ? undefined : term.leader.id;
+};
+const instancesOf = async (service) => (await call("/v1/registry/lookup", { services: { service } })).instances;
+const routable = async (service) => (await instancesOf(service)).filter((one) => one.routable).map(({ registration }) => registration.id);
+
+testInTab("the forms warn of an election that cannot fail over, and its transfer is refused", async ({ context, open, appears, press, submit, form, outcome }) => {
+  run("policy", "election", "db", "--replicas", "a,b,c");
+  for (const [id, rank] of [["a", 9], ["b", 5]]) keepRunning(context, "elect", "db", "--id", id, "--rank-command", `echo ${rank}`, "--", "sleep", "100");
+  await until(() => leaderOf("db"));
+  await open("elections/db");
+  await appears("cannot fail over");
+
+  await press("Depose");
+  assert.match(await form(), /cannot fail over: without a, 1 of 2/u);
+  await press("Transfer leadership");
+  assert.match(await form(), /cannot fail over/u);
+  await submit();
+  assert.match(await outcome(), /The quorum needs the leader/u);
+  assert.equal(await leaderOf("db"), "a");
+
+  // A replica without a rank cannot stand in for the leader.
+  keepRunning(context, "elect", "db", "--id", "c", "--", "sleep", "100");
+  await until(async () => (await call("/v1/elections/leader", { name: "db", detail: true })).candidates.length === 2);
+  assert.throws(() => run("transfer", "db", "--to", "b"), /quorum needs the leader/u);
+});
+
+testInTab("a transfer ends only the term that its form has shown", async ({ open, press, row, submit, outcome }) => {
+  for (const id of ["x", "y", "z"]) await stand("queue", id);
+  await open("elections/queue");
+  await press("Transfer leadership", row(/^z/u));
+  const { term } = await call("/v1/elections/leader", { name: "queue" });
+  await call("/v1/elections/resign", { name: "queue", token: term.token, successor_id: "y" });
+  await submit();
+  assert.match(await outcome(), /Another term has started/u);
+  assert.equal(await leaderOf("queue"), "y");
+});
+
+testInTab("a transfer is followed for as long as it runs", async ({ page, open, press, submit, outcome }) => {
+  await stand("slow", "old");
+  const session = await stand("slow", "new");
+  await page.clock.install();
+  await open("elections/slow");
+  await press("Transfer leadership");
+  await Promise.all([page.waitForRequest("**/v1/elections/transfer"), submit()]);
+
+  // The server waits for a renewal of the target's session, or for its end.
+  await page.clock.fastForward("10:00");
+  await expire(session);
+  assert.match(await outcome(), /has not renewed its session|has withdrawn/u);
+});
+
+testInTab("the end of a host's drain leaves an instance's own drain alone", async ({ page, open, appears, press, row, submit, form, outcome }) => {
+  for (const id of ["web-11", "web-12"]) await register("web", id, { labels: { host: "rack" } });
+  await open("hosts/rack");
+  await press("Drain", row("web-12"));
+  await page.keyboard.type("bad disk\n");
+  await appears("1 of 2 instances receive traffic.");
+  await press("Drain host");
+  await submit();
+  await appears("0 of 2 instances receive traffic.");
+
+  await press("End host drain");
+  const said = await form();
+  await submit();
+  await outcome();
+  assert.deepEqual(await routable("web"), ["web-11"]);
+  assert.match(said, /stay drained: web-12 of web/u);
+});
+
+testInTab("an instance is drained although its note changes", async ({ open, press, submit, outcome }) => {
+  await register("clock", "clock-1", { health: "CRITICAL", note: "failed at 10:00" });
+  await open("services/clock");
+  await press("Drain");
+  await register("clock", "clock-1", { health: "CRITICAL", note: "failed at 10:01", sequence: 1 });
+  await submit();
+  assert.equal(await outcome(), "clock-1 is draining.");
+});
+
+testInTab("a host's drain names an instance that registered after the form was opened", async ({ open, press, submit, outcome }) => {
+  await register("api", "api-1", { labels: { host: "busy" } });
+  await open("hosts/busy");
+  await press("Drain host");
+  await register("api", "api-2", { labels: { host: "busy" } });
+  await submit();
+  assert.equal(await outcome(), "Drained 1 of 2 instances. api-2 of api was not in the form, and is not drained.");
+  assert.deepEqual(await routable("api"), ["api-2"]);
+});
+
+testInTab("the forms warn of taking out a service's last routable instance", async ({ open, press, form }) => {
+  await register("solo", "solo-1");
+  await open("services/solo");
+  for (const action of ["Drain", "Start maintenance"]) {
+    await press(action);
+    assert.match(await form(), /No other instance serves solo\./u);
+  }
+});
+
+testInTab("breaking one of two shared holders promises the lock to no waiter", async ({ open, appears, press, form }) => {
+  const acquire = async (owner_id, mode) => call("/v1/locks/acquire", { locks: [{ name: "table", mode }], session_id: await openSession(), owner_id });
+  for (const reader of ["first", "second"]) await acquire(reader, "LOCK_MODE_SHARED");
+  const waiting = acquire("writer");
+  await open("locks/table");
+  await appears("Queue: 1 waiter");
+  await press("Break");
+  const said = await form();
+
+  for (const { session_id } of (await call("/v1/locks/inspect", { name: "table" })).holders) await expire(session_id);
+  await waiting;
+  assert.match(said, /1 other holder keeps it\. writer is first in the queue\./u);
+});
+
+testInTab("a removal that would cost the quorum is reported as refused", async ({ context, page, open, appears, press, row, outcome }) => {
+  fault("kill", "2");
+  context.after(() => fault("start", "all"));
+  await open("members");
+  await appears("2 of 3 voting members up");
+  // The leader takes longer to count a member as disconnected.
+  await until(() => call("/v3/cluster/member/add", { peerURLs: ["http://127.0.0.1:1"] }).then(({ member }) => call("/v3/cluster/member/remove", { ID: member.ID }).then(() => false), (error) => /unhealthy/u.test(error)));
+
+  await press("Remove", row("m1"));
+  await page.keyboard.type("m1\n");
+  assert.equal(await outcome(), "The request was refused: unhealthy cluster.");
+});

@@ -1,0 +1,99 @@
+/** Tests that the pages follow the server's statement of the user, for passwords and client certificates. */
+
+import assert from "node:assert/strict";
+import { mkdtempSync, rmSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { after, before } from "node:test";
+
+import { run } from "./cluster.mjs";
+import { startMember } from "./member.mjs";
+import { testInTab } from "./tab.mjs";
+
+const out = mkdtempSync(`${tmpdir()}/tenure-certificates-`);
+let member;
+
+const asRoot = (line) => run(...line.split(" "), "--endpoints", member.address, "--cacert", `${out}/ca.crt`, "--cert", `${out}/root.crt`, "--key", `${out}/root.key`);
+
+before(async () => {
+  run("secure", "--out", out, "--hosts", "m=127.0.0.1", "--users", "app,nobody");
+  const flags = ["--bcrypt-cost=4", "--client-cert-auth", `--trusted-ca-file=${out}/ca.crt`, `--cert-file=${out}/m/server.crt`, `--key-file=${out}/m/server.key`];
+  member = await startMember({ scheme: "https", flags });
+  const lines = ["user add root:secret --role root", "user add app:secret --role app:readwrite:app/", "put app/colour blue", "put hidden/colour red", "auth enable"];
+  for (const line of lines) asRoot(line);
+});
+
+after(async () => {
+  await member?.stop();
+  rmSync(out, { recursive: true, force: true });
+});
+
+/** Declares a test whose browser has a user's certificate. That of `nobody` only admits it to the port. */
+function testAs(user, name, body) {
+  const options = () => ({ ignoreHTTPSErrors: true, clientCertificates: [{ origin: member.address, certPath: `${out}/${user}.crt`, keyPath: `${out}/${user}.key` }] });
+  testInTab(name, async (tab) => {
+    const open = (path) => tab.open(path, member.address);
+    const login = async (user, path) => {
+      await open(path);
+      await tab.page.getByLabel("User").fill(user);
+      await tab.page.getByLabel("Password").fill("secret");
+      await tab.press("Log in");
+    };
+    await body({ ...tab, open, login });
+  }, options);
+}
+
+for (const [path, text, change] of [["search/colo", "hidden/colour", "user password searcher --new-password other"], ["members", "Download a backup", "user remove admin"]]) {
+  testAs("nobody", `an ended login clears the page ${path}, and says why`, async ({ page, login, appears }) => {
+    const user = change.split(" ")[2];
+    asRoot(`user add ${user}:secret --role root`);
+    await login(user, path);
+    await appears(text);
+    asRoot(change);
+    await appears("Your login has ended");
+    assert.equal(await page.getByText(text).count(), 0);
+  });
+}
+
+testAs("app", "a limited user's certificate gives that user's view", async ({ page, open, appears }) => {
+  await open("keys");
+  await page.getByRole("link", { name: "app/" }).waitFor();
+  await appears("Partial view: only what app may read is included.");
+  await open("search/colo");
+  await appears("1 match.");
+  await open("members");
+  await appears("1 of 1 voting member up");
+  assert.equal(await page.getByRole("button").count(), 0);
+});
+
+testAs("nobody", "a new key is offered only where the user may read and write", async ({ login, appears, button, press }) => {
+  for (const line of ["user add writer:secret --role writer:write:drop/", "user add locker:secret", "grant locker lock jobs/"]) asRoot(line);
+  for (const user of ["writer", "locker"]) {
+    await login(user, "keys");
+    await appears("No keys with this prefix");
+    assert.equal(await button("New key").count(), 0, user);
+    await press("Log out");
+  }
+});
+
+testAs("nobody", "an open page follows a granted and a withdrawn permission", async ({ login, appears, disappears }) => {
+  asRoot("user add reader:secret --role reader:read:app/");
+  await login("reader", "keys");
+  await appears("app/");
+  asRoot("role grant reader read  --prefix");
+  await appears("hidden/");
+  asRoot("role revoke reader  --prefix");
+  await disappears("hidden/");
+  await appears("app/");
+});
+
+testAs("nobody", "a limited user's check of a key speaks only of that user", async ({ login, appears }) => {
+  await login("app", "access?key=hidden/colour");
+  await appears("You cannot read this key.");
+});
+
+testAs("nobody", "the login form gives way when authentication is disabled", async ({ open, appears, button }) => {
+  await open("keys");
+  await button("Log in").waitFor();
+  asRoot("auth disable");
+  await appears("hidden/");
+});
