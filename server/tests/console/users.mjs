@@ -10,26 +10,33 @@ import { startMember } from "./member.mjs";
 import { testInTab } from "./tab.mjs";
 
 const out = mkdtempSync(`${tmpdir()}/tenure-certificates-`);
+/** The member for passwords, and the one that requires a client certificate. */
 let member;
+let secured;
 
-const asRoot = (line) => run(...line.split(" "), "--endpoints", member.address, "--cacert", `${out}/ca.crt`, "--cert", `${out}/root.crt`, "--key", `${out}/root.key`);
+const asRoot = (line) => run(...line.split(" "), "--endpoints", member.address, "--user", "root:secret");
 
 before(async () => {
-  run("secure", "--out", out, "--hosts", "m=127.0.0.1", "--users", "app,nobody");
+  run("secure", "--out", out, "--hosts", "m=127.0.0.1", "--users", "app");
   const flags = ["--bcrypt-cost=4", "--client-cert-auth", `--trusted-ca-file=${out}/ca.crt`, `--cert-file=${out}/m/server.crt`, `--key-file=${out}/m/server.key`];
-  member = await startMember({ scheme: "https", flags });
-  const lines = ["user add root:secret --role root", "user add app:secret --role app:readwrite:app/", "put app/colour blue", "put hidden/colour red", "auth enable"];
-  for (const line of lines) asRoot(line);
+  secured = await startMember({ scheme: "https", flags });
+  member = await startMember({ flags: ["--bcrypt-cost=4"] });
+
+  const certificate = ["--cacert", `${out}/ca.crt`, "--cert", `${out}/root.crt`, "--key", `${out}/root.key`];
+  for (const line of ["user add root:secret --role root", "user add app:secret --role app:readwrite:app/", "put app/colour blue", "put hidden/colour red", "auth enable"]) {
+    run(...line.split(" "), "--endpoints", member.address);
+    run(...line.split(" "), "--endpoints", secured.address, ...certificate);
+  }
 });
 
 after(async () => {
   await member?.stop();
+  await secured?.stop();
   rmSync(out, { recursive: true, force: true });
 });
 
-/** Declares a test whose browser has a user's certificate. That of `nobody` only admits it to the port. */
-function testAs(user, name, body) {
-  const options = () => ({ ignoreHTTPSErrors: true, clientCertificates: [{ origin: member.address, certPath: `${out}/${user}.crt`, keyPath: `${out}/${user}.key` }] });
+/** Declares a test that can log in with a password. */
+function testWithLogin(name, body) {
   testInTab(name, async (tab) => {
     const open = (path) => tab.open(path, member.address);
     const login = async (user, path) => {
@@ -39,11 +46,11 @@ function testAs(user, name, body) {
       await tab.press("Log in");
     };
     await body({ ...tab, open, login });
-  }, options);
+  });
 }
 
 for (const [path, text, change] of [["search/colo", "hidden/colour", "user password searcher --new-password other"], ["members", "Download a backup", "user remove admin"]]) {
-  testAs("nobody", `an ended login clears the page ${path}, and says why`, async ({ page, login, appears }) => {
+  testWithLogin(`an ended login clears the page ${path}, and says why`, async ({ page, login, appears }) => {
     const user = change.split(" ")[2];
     asRoot(`user add ${user}:secret --role root`);
     await login(user, path);
@@ -54,18 +61,18 @@ for (const [path, text, change] of [["search/colo", "hidden/colour", "user passw
   });
 }
 
-testAs("app", "a limited user's certificate gives that user's view", async ({ page, open, appears }) => {
-  await open("keys");
+testInTab("a limited user's certificate gives that user's view", async ({ page, open, appears }) => {
+  await open("keys", secured.address);
   await page.getByRole("link", { name: "app/" }).waitFor();
   await appears("Partial view: only what app may read is included.");
-  await open("search/colo");
+  await open("search/colo", secured.address);
   await appears("1 match.");
-  await open("members");
+  await open("members", secured.address);
   await appears("1 of 1 voting member up");
   assert.equal(await page.getByRole("button").count(), 0);
-});
+}, () => ({ ignoreHTTPSErrors: true, clientCertificates: [{ origin: secured.address, certPath: `${out}/app.crt`, keyPath: `${out}/app.key` }] }));
 
-testAs("nobody", "a new key is offered only where the user may read and write", async ({ login, appears, button, press }) => {
+testWithLogin("a new key is offered only where the user may read and write", async ({ login, appears, button, press }) => {
   for (const line of ["user add writer:secret --role writer:write:drop/", "user add locker:secret", "grant locker lock jobs/"]) asRoot(line);
   for (const user of ["writer", "locker"]) {
     await login(user, "keys");
@@ -75,7 +82,7 @@ testAs("nobody", "a new key is offered only where the user may read and write", 
   }
 });
 
-testAs("nobody", "an open page follows a granted and a withdrawn permission", async ({ login, appears, disappears }) => {
+testWithLogin("an open page follows a granted and a withdrawn permission", async ({ login, appears, disappears }) => {
   asRoot("user add reader:secret --role reader:read:app/");
   await login("reader", "keys");
   await appears("app/");
@@ -86,12 +93,12 @@ testAs("nobody", "an open page follows a granted and a withdrawn permission", as
   await appears("app/");
 });
 
-testAs("nobody", "a limited user's check of a key speaks only of that user", async ({ login, appears }) => {
+testWithLogin("a limited user's check of a key speaks only of that user", async ({ login, appears }) => {
   await login("app", "access?key=hidden/colour");
   await appears("You cannot read this key.");
 });
 
-testAs("nobody", "the login form gives way when authentication is disabled", async ({ open, appears, button }) => {
+testWithLogin("the login form gives way when authentication is disabled", async ({ open, appears, button }) => {
   await open("keys");
   await button("Log in").waitFor();
   asRoot("auth disable");
