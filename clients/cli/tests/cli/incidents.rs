@@ -78,7 +78,7 @@ fn dead_host_and_dead_member_fit_on_a_screen_with_the_causes_first() {
     assert!(wrapped_lines <= 30, "{report}");
 
     let report = expect_report(&cluster, &["-o", "json"], &["{"]);
-    assert_eq!(report.matches("`tenure retire service app-").count(), 20);
+    assert_eq!(report.matches("`tenure why app-").count(), 20);
     assert_eq!(serde_json::from_str::<Value>(&report).unwrap()["serves"], true);
 }
 
