@@ -23,7 +23,7 @@ bench/node/build --check
 
 cd clients/node
 npm run --silent lint
-./compare "$latest_release" || die "the library must keep the interface of the latest release; see docs/compatibility.md"
+./compare "$latest_release" || die "the library must keep the interface of the latest release; see docs/operations/upgrading.md"
 ../conformance/cluster.py run "$server" npm test --silent
 
 if $long; then
