@@ -56,7 +56,7 @@ pub fn check(situation: &Situation<'_>, failures: &BTreeMap<String, usize>) -> R
         }
 
         // A simulated member has no file system whose space it could check.
-        if response.incomplete.len() > usize::from(response.member_unchecked) {
+        if !response.incomplete.iter().all(|gap| gap.ends_with("cannot read the free space of its disk")) {
             return Err(format!("the list of member {member} is incomplete: {:?}", response.incomplete));
         }
     }
