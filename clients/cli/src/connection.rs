@@ -172,7 +172,11 @@ impl Endpoints {
 
     /// Connects to a voter that serves clients, for a call that must not be repeated or has no time limit.
     pub async fn connect(&self) -> Result<MemberChannel, Failure> {
-        self.connect_to(self.client()?.find_voter().await?).await
+        match self.client()?.find_voter().await {
+            // Only a probe was sent, so the command has certainly not run.
+            Err(Error::Unknown(text)) => Err(Error::Unavailable(text).into()),
+            found => self.connect_to(found?).await,
+        }
     }
 
     /// Returns the URL of a voter that serves clients, or else of a learner, without logging in.
