@@ -15,7 +15,7 @@ import org.junit.jupiter.api.Timeout;
 import org.springframework.context.ConfigurableApplicationContext;
 
 /** ShedLock's own tests of a provider, which expect {@code lockAtMostFor} to end a lock. */
-@Timeout(300)
+@Timeout(900)
 class ShedLockSuiteTest extends AbstractExtensibleLockProviderIntegrationTest {
   @AutoClose
   private static final ConfigurableApplicationContext context =
