@@ -1,4 +1,4 @@
-# Tenure's image; docs/containers.md explains its use. `docker build .` compiles both binaries.
+# Tenure's image; docs/operations/installing.md explains its use. `docker build .` compiles both binaries.
 
 # An image of Debian with Rust, a C compiler and ca-certificates.
 ARG BUILD_IMAGE=rust:1.95.0-bookworm

@@ -94,7 +94,7 @@ cluster *flags:
     cargo build --release --bin tenured --bin tenure
     target/release/tenure cluster {{ flags }}
 
-# Measures the server against an etcd, in turn; docs/performance.md says how to read the output.
+# Measures the server against an etcd, in turn; docs/reference/performance.md says how to read the output.
 bench etcd="etcd" *flags:
     cargo build --release --package tenured --package tenure-bench
     target/release/tenure-bench compare --a '{{ etcd }}' --b target/release/tenured --rounds 5 --duration 1500ms \

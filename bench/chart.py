@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Draws docs/performance.svg from the tables of docs/performance.md.
+"""Draws docs/reference/performance.svg from the tables of docs/reference/performance.md.
 
 Each bar is the factor by which Tenure is better than another system. Below 1, it is worse.
 """
@@ -9,7 +9,7 @@ import re
 from html import escape
 from pathlib import Path
 
-DOCS = Path(__file__).resolve().parent.parent / "docs"
+DOCS = Path(__file__).resolve().parent.parent / "docs/reference"
 
 WIDTH = 760
 ROW_HEIGHT = 24

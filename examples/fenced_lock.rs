@@ -7,7 +7,7 @@
 //! have greater tokens:
 //!
 //! - In PostgreSQL, a row stores the greatest token that has written it. An update with a smaller
-//!   token matches no row. That suffices only for blind writes; see `docs/fencing.md`.
+//!   token matches no row. That suffices only for blind writes; see `docs/guides/fencing.md`.
 //! - In Tenure or etcd, the write is a transaction that also compares the guard.
 //!
 //! The first part needs `psql` and its usual variables (PGHOST, PGUSER, ...). `pg_virtualenv`

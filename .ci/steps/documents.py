@@ -325,14 +325,10 @@ PAGES = {
         },
         needs_member=False,
     ),
-    "docs/http-api.md": Page(
+    "docs/guides/keys-and-leases.md": Page({}),
+    "docs/guides/http-and-grpc.md": Page(
         {
             "new WebSocket": Program("events:", trigger="curl -sX PUT 127.0.0.1:2379/v1/keys/foo"),
-        }
-    ),
-    "docs/keys-and-leases.md": Page({}),
-    "docs/grpc.md": Page(
-        {
             "pip install": Install(before=f"printf '%s\\n' {GRPC_VERSIONS} > constraints"),
             "# lock.py": Save("lock.py"),
             "# report.py": Save("report.py"),

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the recipes of docs/fencing.md against PostgreSQL and Redis, with holders that are paused
+# Runs the recipes of docs/guides/fencing.md against PostgreSQL and Redis, with holders that are paused
 # (the given server, built tenured by default). Further arguments go to pytest.
 set -euo pipefail
 cd "$(dirname "$0")/../.."

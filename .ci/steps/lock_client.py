@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Breaks, pauses and cuts off the lock client of docs/grpc.md.
+"""Breaks, pauses and cuts off the lock client of docs/guides/http-and-grpc.md.
 
     lock_client.py MEMBER_PID
 

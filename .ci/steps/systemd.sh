@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Checks under real systemd that the unit of docs/running-commands.md leads again after an outage of
+# Checks under real systemd that the unit of docs/guides/running-commands.md leads again after an outage of
 # two minutes, also with the default RestartSec and start limit. Needs root.
 #
 #   systemd.sh [FOLDER]    with the binaries in this folder, by default the debug build
@@ -17,7 +17,7 @@ declare -A elections=([2]=web [3]=defaults)
 
 # Prints the guide's unit, with the member's address.
 guide_unit() {
-  awk '/^```ini/ { found = 1; next } found && /^```/ { exit } found' docs/running-commands.md
+  awk '/^```ini/ { found = 1; next } found && /^```/ { exit } found' docs/guides/running-commands.md
   echo "Environment=TENURE_ENDPOINTS=$endpoint"
 }
 

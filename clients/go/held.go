@@ -37,7 +37,7 @@ func (h *Held) compares() (compares []*etcd.Compare) {
 }
 
 // Token returns the fencing token. Later grants of the same name have greater tokens.
-// docs/fencing.md shows how a database uses it to reject a former holder.
+// docs/guides/fencing.md shows how a database uses it to reject a former holder.
 func (h *Held) Token() int64 { return h.acquisition.token }
 
 // Guard proves the grant in the metadata tenure-guard of a write. It covers all locks of the grant.

@@ -1,4 +1,4 @@
-# Three members, and an application of which one replica works at a time. See docs/containers.md.
+# Three members, and an application of which one replica works at a time. See docs/operations/installing.md.
 name: tenure-cluster
 
 x-member: &member

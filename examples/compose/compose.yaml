@@ -1,4 +1,4 @@
-# One member, and an application of which one replica works at a time. See docs/containers.md.
+# One member, and an application of which one replica works at a time. See docs/operations/installing.md.
 name: tenure-single
 
 services:

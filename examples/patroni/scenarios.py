@@ -426,7 +426,7 @@ def outdated(trial: Trial) -> str:
 
 
 def outdated_sync(trial: Trial) -> str:
-    """Both nodes in the key `sync` of a restored backup lack rows. Follows docs/patroni.md."""
+    """Both nodes in the key `sync` of a restored backup lack rows. Follows docs/guides/patroni.md."""
     cluster = trial.cluster
     stopped = outdate_and_restore(trial, 2)
     cluster.wait_members()

@@ -1,4 +1,4 @@
-//! The roles of the keys below a root, for readers that handle several recipes. docs/key-layout.md
+//! The roles of the keys below a root, for readers that handle several recipes. docs/reference/key-layout.md
 //! describes the keys.
 
 use crate::key::Root;

@@ -1,6 +1,6 @@
 //! Locks: exclusive, shared or counted; one or several at once; with a first-come, first-served
 //! queue, a fencing token per grant, and an optional delay after a holder was lost. A lock is a
-//! state machine over its keys (docs/key-layout.md). Every transition is one transaction that
+//! state machine over its keys (docs/reference/key-layout.md). Every transition is one transaction that
 //! removes an owner and grants the lock to the next.
 //!
 //! ```text

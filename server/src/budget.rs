@@ -1,5 +1,5 @@
 //! The memory budgets for requests and for responses in flight. A read reserves the size of its
-//! response before it loads any value, and the memory returns as the bytes leave. docs/limits.md has
+//! response before it loads any value, and the memory returns as the bytes leave. docs/reference/limits.md has
 //! the rules.
 //!
 //! | file       | content                                                   |

@@ -5,7 +5,7 @@
 //! commands     the subcommands, grouped as in `tenure --help`
 //! child        starts, supervises and stops the command of `lock`, `sem`, `elect` and `register`
 //! connection   endpoints, certificates and credentials; why no member responds
-//! arguments    parsing, help, tips and docs/cli.md
+//! arguments    parsing, help, tips and docs/reference/cli.md
 //! output       text, JSON, warnings and progress bars
 //! pages        listings that take several requests
 //! failure      errors and exit codes

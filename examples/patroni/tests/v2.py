@@ -106,7 +106,7 @@ class V2Trial(scenarios.Trial):
 
 
 def migrate(trial: V2Trial) -> str:
-    """Bootstraps on etcd, and moves to Tenure as docs/migrating-from-etcd.md describes."""
+    """Bootstraps on etcd, and moves to Tenure as docs/guides/migrating-from-etcd.md describes."""
     cluster = trial.cluster
     etcd = cluster.etcd
     cluster.secure()

@@ -1,4 +1,4 @@
-"""Runs the code blocks of docs/fencing.md with holders that are paused. See .ci/steps/fencing.sh."""
+"""Runs the code blocks of docs/guides/fencing.md with holders that are paused. See .ci/steps/fencing.sh."""
 
 import contextlib
 import multiprocessing
@@ -15,7 +15,7 @@ from support import PATIENCE, background, eventually
 from tenure import Client
 
 HERE = Path(__file__).resolve().parent
-PAGE = (HERE.parents[2] / "docs/fencing.md").read_text()
+PAGE = (HERE.parents[2] / "docs/guides/fencing.md").read_text()
 #: The page's code, by the comment on the first line of each block.
 BLOCKS = dict(re.findall(r"^```(?!mermaid)\w+\n\S+ (.*?)\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL))
 BEGIN, FENCE, DEBIT, CREDIT, COMMIT = BLOCKS["Transaction"].splitlines()

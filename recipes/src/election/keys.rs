@@ -1,5 +1,5 @@
 //! Builds and parses the keys of an election. Their layout is a public contract
-//! (docs/key-layout.md).
+//! (docs/reference/key-layout.md).
 
 use crate::key::{Root, hexadecimal};
 

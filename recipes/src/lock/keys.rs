@@ -1,4 +1,4 @@
-//! Builds and parses the keys of a lock. Their layout is a public contract (docs/key-layout.md).
+//! Builds and parses the keys of a lock. Their layout is a public contract (docs/reference/key-layout.md).
 
 pub use crate::key::hexadecimal;
 

@@ -1,4 +1,4 @@
-//! Builds and parses the registry's keys. Their layout is a public contract (docs/key-layout.md).
+//! Builds and parses the registry's keys. Their layout is a public contract (docs/reference/key-layout.md).
 //!
 //! ```text
 //! services/<service>                       policy; exists while the service has a policy or instances

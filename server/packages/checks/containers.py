@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs the commands of docs/containers.md word for word, and tries the image with users' settings.
+"""Runs the commands of docs/operations/installing.md word for word, and tries the image with users' settings.
 
     containers.py [ARCHIVE]    by default, the image in dist/
 
@@ -22,7 +22,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
-PAGE = (ROOT / "docs/containers.md").read_text()
+PAGE = (ROOT / "docs/operations/installing.md").read_text()
 TIMEOUT_S = 300
 OPEN = "ALLOW_NONE_AUTHENTICATION=yes"
 
@@ -115,7 +115,7 @@ def run_commands(archive: Path) -> None:
         shell = subprocess.run(
             ["bash", "-exc", script], cwd=home, stdin=subprocess.DEVNULL, timeout=4 * TIMEOUT_S
         )
-    require(shell.returncode == 0, "a command of docs/containers.md failed")
+    require(shell.returncode == 0, "a command of docs/operations/installing.md failed")
 
 
 def check_data_survives() -> None:

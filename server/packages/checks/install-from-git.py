@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Tests `cargo install` from this repository's URL, as docs/installing.md gives it.
+"""Tests `cargo install` from this repository's URL, as docs/operations/installing.md gives it.
 
     install-from-git.py           installs the committed version into a temporary folder
     install-from-git.py FOLDER    tests the binaries that are installed in that folder

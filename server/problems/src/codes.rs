@@ -1,4 +1,4 @@
-//! The table of problem codes. docs/monitoring.md describes them, and the alerts for them in
+//! The table of problem codes. docs/operations/monitoring.md describes them, and the alerts for them in
 //! grafana/rules.yml are generated from it.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,5 +1,5 @@
 //! The permissions that calls of the server's own services need. They are etcd's permissions for
-//! the services' keys (docs/key-layout.md), so no second kind of rule exists:
+//! the services' keys (docs/reference/key-layout.md), so no second kind of rule exists:
 //!
 //! - Reading about a lock, election or service needs READ on its keys.
 //! - Using it needs WRITE on its keys, and a session of the caller's own.

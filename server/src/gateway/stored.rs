@@ -1,4 +1,4 @@
-//! The types of the values below `/_tenure/`, as docs/key-layout.md lists them.
+//! The types of the values below `/_tenure/`, as docs/reference/key-layout.md lists them.
 
 use tenure_recipes::Root;
 use tenure_recipes::layout::{ElectionKey, InstanceKey, InternalKey, LockKey, RegistryKey, ServiceKey};
@@ -52,7 +52,7 @@ mod tests {
 
     #[test]
     fn value_types_match_the_documented_key_layout() {
-        let page = include_str!("../../../docs/key-layout.md");
+        let page = include_str!("../../../docs/reference/key-layout.md");
         let pool = DescriptorPool::decode(tenure_proto::DESCRIPTORS).expect("embedded descriptors are valid");
 
         let mut parent = String::new();

@@ -2,7 +2,7 @@
 //!
 //! It first asks all others whether they know it, and gives up if one does. Once those that respond
 //! form a quorum with it, they store its incarnation. So before its first vote or acknowledgement,
-//! a quorum can refuse any later incarnation. docs/guarantees.md describes the limits.
+//! a quorum can refuse any later incarnation. docs/reference/guarantees.md describes the limits.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -56,7 +56,7 @@ struct HoldingId {
 }
 
 /// Returns the acquisition id in a record, which is 0 if it is untracked or malformed. Returns
-/// `None` for a key that never has one (docs/key-layout.md).
+/// `None` for a key that never has one (docs/reference/key-layout.md).
 pub(crate) fn acquisition_id(kv: &KeyValue) -> Option<i64> {
     let path = kv.key.strip_prefix(internal::PREFIX).filter(|_| kv.lease != 0)?;
     let mut segments = path.split(|byte| *byte == b'/');

@@ -1,6 +1,6 @@
 //! One table of certificates, chains and CRLs, as `certificates/make.sh` creates them with openssl
 //! and cfssl. Tenure must decide as the table says, and so must etcd 3.7.4, except in the rows that
-//! say otherwise. `docs/tls.md` lists those.
+//! say otherwise. `docs/operations/security.md` lists those.
 
 use std::fs;
 use std::io::{ErrorKind, Read, Write};

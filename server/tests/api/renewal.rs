@@ -78,7 +78,7 @@ fn key_pair_and_crl_reload_independently() {
     });
 }
 
-/// The steps of `docs/tls.md`. After each change, a member restarts to force new handshakes.
+/// The steps of `docs/operations/security.md`. After each change, a member restarts to force new handshakes.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes too long for the default run"]
 async fn peer_ca_rotates_on_a_running_cluster() {

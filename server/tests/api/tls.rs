@@ -382,7 +382,7 @@ pub async fn write_through_each_member(cluster: &Cluster) {
     }
 }
 
-/// The steps of `docs/tls.md`.
+/// The steps of `docs/operations/security.md`.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes too long for the default run"]
 async fn cluster_migrates_to_peer_tls_without_downtime() {

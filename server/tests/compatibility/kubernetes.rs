@@ -1,5 +1,5 @@
 //! Makes the same calls as Kubernetes' API server, its storage layer and etcd's client for
-//! Kubernetes, on three members whose leader is killed in between. docs/kubernetes-storage.md says
+//! Kubernetes, on three members whose leader is killed in between. docs/guides/migrating-from-etcd.md says
 //! how to run Kubernetes on Tenure.
 
 use std::time::Duration;

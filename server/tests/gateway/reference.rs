@@ -2,9 +2,9 @@
 //!
 //! | page                | generated from                                                   |
 //! |---------------------|------------------------------------------------------------------|
-//! | `docs/openapi.json` | the `.proto` files, and `reference/base.json` for other routes   |
-//! | `docs/api.md`       | the `.proto` files, and the error reasons in the server's source |
-//! | `docs/metrics.md`   | the metrics pages of running members                             |
+//! | `docs/reference/openapi.json` | the `.proto` files, and `reference/base.json` for other routes   |
+//! | `docs/reference/api.md`       | the `.proto` files, and the error reasons in the server's source |
+//! | `docs/reference/metrics.md`   | the metrics pages of running members                             |
 
 mod api_page;
 mod comments;
@@ -21,17 +21,17 @@ use sources::{read, root};
 #[test]
 fn openapi_document_is_up_to_date() {
     let document = serde_json::to_string_pretty(&openapi::document()).unwrap();
-    assert_up_to_date("docs/openapi.json", &(document + "\n"));
+    assert_up_to_date("docs/reference/openapi.json", &(document + "\n"));
 }
 
 #[test]
 fn api_page_is_up_to_date() {
-    assert_up_to_date("docs/api.md", &api_page::page());
+    assert_up_to_date("docs/reference/api.md", &api_page::page());
 }
 
 #[test]
 fn metrics_page_is_up_to_date() {
-    assert_up_to_date("docs/metrics.md", &metrics_page::page());
+    assert_up_to_date("docs/reference/metrics.md", &metrics_page::page());
 }
 
 /// Compares a page with its generated text. With `TENURE_WRITE_DOCUMENTS`, writes it first.

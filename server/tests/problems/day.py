@@ -340,8 +340,8 @@ def main() -> None:
 
         codes = set(re.findall(r'tenure_problems\{code="(.*?)"', fetch(stage.members.ports[0], "/metrics")))
         assert codes == stage.seen | held.seen | STAGED_ELSEWHERE, f"not staged: {codes - stage.seen}"
-        manual = (ROOT / "docs/monitoring.md").read_text()
-        assert all(f"`{code}`" in manual for code in codes), "docs/monitoring.md lacks a code"
+        manual = (ROOT / "docs/operations/monitoring.md").read_text()
+        assert all(f"`{code}`" in manual for code in codes), "docs/operations/monitoring.md lacks a code"
 
 
 main()

@@ -21,7 +21,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "clients/conformanc
 from launcher import Members, free_ports
 
 HERE = Path(__file__).resolve().parent
-DOCS = HERE.parents[2] / "docs"
+DOCS = HERE.parents[2] / "docs/guides"
 MEMBERS = 3
 INSTANCES = 40
 BATCH = 10

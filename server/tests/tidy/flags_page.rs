@@ -1,4 +1,4 @@
-//! Generates docs/flags.md. It covers every flag of etcd's and Tenure's, taken from `--help` and
+//! Generates docs/reference/flags.md. It covers every flag of etcd's and Tenure's, taken from `--help` and
 //! the table of foreign flags. The effect of each flag is found by passing it to the configuration,
 //! so the page cannot differ from the server.
 
@@ -60,7 +60,7 @@ UTF-8, or UTF-16 with a byte-order mark. A file without settings causes a warnin
 **Check.** `tenured config check [FILE] [flags]` prints the effective settings and their sources as
 a configuration file. If there are errors, it prints all of them and exits with 1 or 2.
 
-[Recovery](recovery.md) explains `--force-new-cluster`, `--revision-skip` and `--recovery-wait`.
+[Recovery](../recovery.md) explains `--force-new-cluster`, `--revision-skip` and `--recovery-wait`.
 ";
 
 pub fn page() -> String {

@@ -276,12 +276,12 @@ fn document_links_resolve() {
 
 #[test]
 fn flags_page_is_up_to_date() {
-    check_generated("docs/flags.md", &flags_page::page());
+    check_generated("docs/reference/flags.md", &flags_page::page());
 }
 
 #[test]
 fn permissions_page_is_up_to_date() {
-    check_generated("docs/permissions.md", &permissions_page::page());
+    check_generated("docs/reference/permissions.md", &permissions_page::page());
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Generates docs/permissions.md from the server's table of methods.
+//! Generates docs/reference/permissions.md from the server's table of methods.
 
 use tenured::methods::{Access, Audit, Method, Rpc};
 
@@ -7,7 +7,7 @@ const INTRODUCTION: &str = "\
 
 *Generated from `server/src/methods/table.rs`. Do not edit.*
 
-This page lists what a caller needs while [authentication](users.md) is enabled. The rules are the
+This page lists what a caller needs while [authentication](../operations/security.md) is enabled. The rules are the
 same over gRPC, JSON, WebSockets and the multiplexer.
 
 To read or write a *name* is to have that permission for the keys of the lock, election or service.

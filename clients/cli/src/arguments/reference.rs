@@ -1,11 +1,11 @@
-//! Generates docs/cli.md from the definitions that the program parses its arguments with. A test
+//! Generates docs/reference/cli.md from the definitions that the program parses its arguments with. A test
 //! checks that the page is up to date.
 
 use std::fmt::Write;
 
 use clap::{Arg, ArgAction, Command};
 
-const PAGE: &str = "../../docs/cli.md";
+const PAGE: &str = "../../docs/reference/cli.md";
 
 const INTRODUCTION: &str = "\
 # The command line
@@ -185,7 +185,7 @@ fn cli_reference_is_up_to_date() {
         let line =
             written.lines().zip(page.lines()).take_while(|(actual, expected)| actual == expected).count();
         panic!(
-            "docs/cli.md:{} should be: {}\nregenerate it: TENURE_WRITE_DOCUMENTS=1 cargo test \
+            "docs/reference/cli.md:{} should be: {}\nregenerate it: TENURE_WRITE_DOCUMENTS=1 cargo test \
              --workspace --bin tenure cli_reference",
             line + 1,
             page.lines().nth(line).unwrap_or("the end")
@@ -197,7 +197,7 @@ fn cli_reference_is_up_to_date() {
 fn documented_commands_parse() {
     let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let directories =
-        ["", "docs", "docs/internals", "examples/patroni", "examples/deploy", "grafana", "bench"];
+        ["", "docs", "docs/guides", "docs/operations", "docs/reference", "docs/internals", "examples/patroni", "examples/deploy", "grafana", "bench"];
     let entries = directories.iter().flat_map(|directory| std::fs::read_dir(root.join(directory)).unwrap());
     let pages = entries
         .map(|entry| entry.unwrap().path())

@@ -1,6 +1,6 @@
 """Tests that gunicorn and Celery finish their work at a reload, a stop and a transfer.
 
-Their command lines come from docs/running-commands.md. All binaries must be in PATH.
+Their command lines come from docs/guides/running-commands.md. All binaries must be in PATH.
 """
 
 import contextlib
@@ -20,7 +20,7 @@ from celery import Celery
 from launcher import Members, free_ports
 
 HERE = Path(__file__).resolve().parent
-GUIDE = HERE.parents[3] / "docs/running-commands.md"
+GUIDE = HERE.parents[3] / "docs/guides/running-commands.md"
 TIMEOUT_S = 60
 
 

@@ -46,7 +46,7 @@ impl Held {
     }
 
     /// Returns the fencing token. Later grants of the same name have greater tokens.
-    /// `docs/fencing.md` shows how a database uses it to reject a former holder.
+    /// `docs/guides/fencing.md` shows how a database uses it to reject a former holder.
     pub fn token(&self) -> i64 {
         self.guard.token
     }

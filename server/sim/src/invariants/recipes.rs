@@ -1,5 +1,5 @@
 //! The invariants of locks, elections, jobs and the registry. They compare what the applications did
-//! with the stored revisions, and parse those by docs/key-layout.md instead of the server's code.
+//! with the stored revisions, and parse those by docs/reference/key-layout.md instead of the server's code.
 //!
 //! The files for safety implement [`Invariant`]. `progress` and `problems` describe the state that must
 //! be reached once the faults have ended.

@@ -1,4 +1,4 @@
-//! The limits of messages and errors, which hold for every method. docs/limits.md has the rules.
+//! The limits of messages and errors, which hold for every method. docs/reference/limits.md has the rules.
 
 mod elements;
 

@@ -1,4 +1,4 @@
-//! Tests that the audit log has the entries that docs/users.md promises.
+//! Tests that the audit log has the entries that docs/operations/security.md promises.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

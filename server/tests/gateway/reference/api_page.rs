@@ -1,4 +1,4 @@
-//! Generates docs/api.md: the services with their methods and routes, and the reasons of errors.
+//! Generates docs/reference/api.md: the services with their methods and routes, and the reasons of errors.
 
 use std::fmt::Write;
 
@@ -13,7 +13,7 @@ const INTRODUCTION: &str = "\
 <!-- Generated: TENURE_WRITE_DOCUMENTS=1 cargo test --workspace --test server reference:: -->
 
 Every member serves these services on its client port. Call a method over gRPC, or send its request
-as JSON in a `POST` to its route; [http-api.md](http-api.md) shows how. The fields of all messages
+as JSON in a `POST` to its route; [the guide](../guides/http-and-grpc.md) shows how. The fields of all messages
 are in [openapi.json](openapi.json) and in the linked `.proto` files. The services in `tenure.v1`
 are Tenure's own, and the others are [those of etcd](etcd-compatibility.md).
 ";
@@ -70,7 +70,7 @@ pub fn http_status(code: &str) -> u16 {
 
 fn write_service(page: &mut String, service: &ServiceDescriptor) {
     let file = format!("proto/{}", service.parent_file().name());
-    writeln!(page, "\n## {}\n\nDefined in [{file}](../{file}).", service.full_name()).unwrap();
+    writeln!(page, "\n## {}\n\nDefined in [{file}](../../{file}).", service.full_name()).unwrap();
 
     let comment = comments::lines(service.full_name());
     if !comment.is_empty() {

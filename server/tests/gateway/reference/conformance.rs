@@ -73,7 +73,7 @@ fn responses_match_the_documented_schemas() {
 #[test]
 fn every_path_in_the_gateway_source_is_documented() {
     // The web console's routes are private to it, and `/v3beta/` is an alias of `/v3/`.
-    // `/v2/` is only for existing clients, so docs/etcd-compatibility.md describes it instead.
+    // `/v2/` is only for existing clients, so docs/reference/etcd-compatibility.md describes it instead.
     const UNDOCUMENTED: [&str; 3] = ["/ui", "/v3beta/", "/v2/"];
     let document = openapi::document();
     let documented = document["paths"].as_object().unwrap();
@@ -166,7 +166,7 @@ fn check_response(document: &Value, operation: &Value, response: &Response) -> R
     response.body.lines().map(parse).collect()
 }
 
-/// Checks that an error's reason comes with the code and the status that docs/api.md states.
+/// Checks that an error's reason comes with the code and the status that docs/reference/api.md states.
 fn check_reason(body: &Value, status: u16) {
     let error = if body["error"].is_object() { &body["error"] } else { body };
     let Some(reason) = error["details"][0]["reason"].as_str() else { return };

@@ -1,4 +1,4 @@
-//! Generates docs/metrics.md from the metrics pages of members with different configurations. The
+//! Generates docs/reference/metrics.md from the metrics pages of members with different configurations. The
 //! names in the server's source show whether these configurations reveal all metrics.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +17,7 @@ const INTRODUCTION: &str = "\
 
 <!-- Generated: TENURE_WRITE_DOCUMENTS=1 cargo test --workspace --test server reference:: -->
 
-A member serves these metrics at `/metrics`. [monitoring.md](monitoring.md) describes the dashboards
+A member serves these metrics at `/metrics`. [Monitoring](../operations/monitoring.md) describes the dashboards
 and alerts, and the differences from etcd. Metrics with etcd's names keep them even where the suffix
 does not fit the type. A histogram has the series `_bucket`, `_sum` and `_count`.
 ";
@@ -43,7 +43,7 @@ pub fn page() -> String {
         ("Every member", without_problems(scrape(Server::start().launch.client_port))),
         ("With other members", without_problems(scrape_cluster())),
         (
-            "For each [scheduled job](monitoring.md#scheduled-jobs) or [problem](monitoring.md#problems)",
+            "For each [scheduled job](../operations/monitoring.md#scheduled-jobs) or [problem](../operations/monitoring.md#problems)",
             scrape_with_job(),
         ),
         ("With TLS", scrape_with_tls()),

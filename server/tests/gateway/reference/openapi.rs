@@ -1,4 +1,4 @@
-//! Generates docs/openapi.json: adds the RPCs and their messages to `base.json`. The schemas
+//! Generates docs/reference/openapi.json: adds the RPCs and their messages to `base.json`. The schemas
 //! describe the JSON that the gateway writes; it also reads other spellings.
 
 use prost_reflect::{EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor, MethodDescriptor};

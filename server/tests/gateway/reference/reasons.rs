@@ -88,5 +88,5 @@ fn every_reason_in_the_source_has_a_meaning() {
 
     let attaches_reasons = |path: &String| code(path).contains("with_error_info");
     let files: Vec<String> = rust_files("server/src").into_iter().filter(attaches_reasons).collect();
-    assert_eq!(files, [CONVERSION], "reasons in other files would be missing from docs/api.md");
+    assert_eq!(files, [CONVERSION], "reasons in other files would be missing from docs/reference/api.md");
 }

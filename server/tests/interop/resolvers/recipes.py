@@ -1,4 +1,4 @@
-"""Runs the configurations in docs/dns.md with dnsmasq, unbound and HAProxy.
+"""Runs the configurations in docs/guides/dns.md with dnsmasq, unbound and HAProxy.
 
 `run` starts this in its network namespace, beside a member, with a directory for temporary files.
 """
@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-PAGE = Path(__file__).resolve().parents[4] / "docs" / "dns.md"
+PAGE = Path(__file__).resolve().parents[4] / "docs/guides/dns.md"
 HOME = Path(sys.argv[1])
 TIMEOUT_S = 60
 RESOLVER_PORT = 5353

@@ -80,7 +80,7 @@ impl Resource {
         self.key_ranges().into_iter().map(move |(key, range_end)| new_permission(access, key, range_end))
     }
 
-    /// Returns the start and end of each of the resource's key ranges; see docs/key-layout.md.
+    /// Returns the start and end of each of the resource's key ranges; see docs/reference/key-layout.md.
     fn key_ranges(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
         let is_prefix = self.name.ends_with('/');
         let ordinary = |key: &str| {

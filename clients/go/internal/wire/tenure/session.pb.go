@@ -1015,7 +1015,7 @@ type Belonging struct {
 	Kind string `protobuf:"bytes,2,opt,name=kind,proto3" json:"kind,omitempty"`
 	// Name of the lock, election or service.
 	Name string `protobuf:"bytes,3,opt,name=name,proto3" json:"name,omitempty"`
-	// Rest of the key's path, which says what the key is for (see docs/key-layout.md).
+	// Rest of the key's path, which says what the key is for (see docs/reference/key-layout.md).
 	Role          []string `protobuf:"bytes,4,rep,name=role,proto3" json:"role,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -38,7 +38,7 @@ class Held:
         self._acquisition = acquisition
         guards = [grant["guard"] for grant in acquisition.grants]
         #: The fencing token. Later grants of the same name have greater tokens.
-        #: docs/fencing.md shows how a database uses it to reject a former holder.
+        #: docs/guides/fencing.md shows how a database uses it to reject a former holder.
         self.token = acquisition.token
         #: Proves the grant in the header `tenure-guard` of a write.
         self.guard = ",".join(str(guard["text"]) for guard in guards)

@@ -69,7 +69,7 @@ impl Progress {
     }
 
     /// Checks that each internal key belongs to a live process, or is listed under "What stays" in
-    /// docs/key-layout.md.
+    /// docs/reference/key-layout.md.
     pub fn check_remains(&self, record: &Record) -> Result<(), String> {
         let keys = &self.replay.keys;
         let is_live_instance =

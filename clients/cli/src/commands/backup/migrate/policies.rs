@@ -121,7 +121,7 @@ fn differing(wanted: &Policies, actual: &Policies) -> Policies {
     differing
 }
 
-/// Reads all policies of a cluster, from the keys that docs/key-layout.md lists. Omits policies
+/// Reads all policies of a cluster, from the keys that docs/reference/key-layout.md lists. Omits policies
 /// that equal the default.
 async fn read(client: &Client) -> Result<Policies, Error> {
     let root = Root::server();
