@@ -5,6 +5,10 @@
 //! of one backup share. The new revision is therefore a time, in *ticks* of 10 µs since 2026. No
 //! cluster overtakes that clock unless it averages 100,000 revisions per second. Ticks have at most
 //! 14 digits until September 2057, which is all that Lua's JSON encoders write.
+//!
+//! If the clock is implausible or behind the known revision, a recovery skips a fixed margin and a
+//! grant skips nothing, with a warning. A clock that is behind only the lost revisions goes
+//! unnoticed.
 
 use std::fmt;
 use std::ops::Range;

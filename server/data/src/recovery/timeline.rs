@@ -9,6 +9,9 @@
 //! 3. The log is purged up to that position.
 //! 4. One batch ends the leases of former holders.
 //! 5. `IDENTITY` is replaced, and the file becomes `TIMELINE`.
+//!
+//! JSON Web Tokens have a key of their own, so they stay valid until the user's password changes.
+//! An external issuer then needs the raised auth revision.
 
 use std::path::Path;
 

@@ -1,6 +1,9 @@
 //! A directory of scheduled backups, for `tenure snapshot save DIR --keep N`. Only files that have
 //! the exact form of a generated name, with the same cluster ID, are ever deleted. The
 //! directory often shares its file system with a member, for which a reserve is kept free.
+//!
+//! Backups are ordered by the time in their names, whichever host saved them. One that a wrong
+//! clock dated in the future therefore stays until it is deleted by hand.
 
 use std::fs;
 use std::io::ErrorKind;

@@ -1,5 +1,7 @@
 //! Writes a plan in as few transactions as the server's limits allow. Each transaction compares all
 //! its keys, so a concurrent write is never overwritten.
+//!
+//! Readers can see an undo half done if it needs several transactions.
 
 use tenure_client::when::{self, Is};
 use tenure_client::{Client, Error, Kv, Txn};
