@@ -1,5 +1,8 @@
 //! Jobs that start at most once per slot, although several hosts are triggered. The holder of the
 //! job's lock records the slot before it starts the job, and later callers skip a recorded slot.
+//!
+//! The lock must be a single exclusive one. A plain holder of it neither reads nor writes the
+//! record.
 
 mod calls;
 mod period;

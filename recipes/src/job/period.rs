@@ -1,4 +1,6 @@
 //! Divides time into periods that are aligned to the clock of a time zone.
+//!
+//! The time zone database is compiled in, so new rules need an upgrade.
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;

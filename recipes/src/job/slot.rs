@@ -1,5 +1,8 @@
 //! Slots: the times that identify the runs of a job, and the rules that decide whether one is due.
 //! The recorded slot never decreases, whatever the callers' versions, periods and time zones.
+//!
+//! Some schedulers fire just before the minute, so a trigger that is slightly early belongs to the
+//! coming period. A slot in the far future is refused, because it would block all runs until then.
 
 use tenure_proto::tenure::v1::JobTrigger;
 
