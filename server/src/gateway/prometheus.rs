@@ -8,6 +8,8 @@
 //! Instances that are drained, in maintenance or unhealthy are included, because they are running
 //! and need monitoring. Lost instances are omitted. `health=passing` returns only instances whose
 //! health is passing. The label `weight` is positive for those that receive traffic.
+//!
+//! With authentication, the user must be allowed to read every service that the query covers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

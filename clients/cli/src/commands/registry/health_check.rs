@@ -1,5 +1,8 @@
 //! Health check flags, and the checks that `tenure register` runs itself. For those, the registry
 //! needs no connection to the instance, and a check may be a script.
+//!
+//! With HTTPS, a `Host` header sets the name that the certificate must have. A self-signed
+//! certificate that is passed as `--check-cacert` is accepted even after its expiry.
 
 use std::io;
 use std::os::fd::OwnedFd;

@@ -1,5 +1,8 @@
 //! Reads a template once it is completely written. Half of a template can be valid, and its result
 //! would replace a working file.
+//!
+//! A writer that closes the file and pauses between its steps cannot be detected, so it should
+//! rename the file into place.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;

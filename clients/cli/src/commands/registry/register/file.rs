@@ -1,5 +1,8 @@
 //! Reads a list of instances from YAML or JSON. Each entry is turned into flags, so that a file and
 //! a command line accept the same values.
+//!
+//! An empty file is invalid, because it may be half written; `[]` removes all instances. Ports are
+//! best written as a list, because the first is the default and tools may reorder a mapping.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

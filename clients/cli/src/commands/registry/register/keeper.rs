@@ -1,5 +1,7 @@
 //! Makes the registry match the list of instances: at the start, after each reload or change of this
 //! machine's address, and with retries until the cluster has accepted all of it.
+//!
+//! A remote instance stays registered when its entry is removed from the list.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
