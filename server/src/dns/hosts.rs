@@ -5,6 +5,9 @@
 //! A slow or failing resolver must not stall queries or empty a service. So each name has at most
 //! one lookup in progress, queries wait for it only briefly, and the last result stays in use
 //! until the resolver gives a definite answer.
+//!
+//! Loopback addresses are returned only for `localhost` and names below it, and only to clients on
+//! loopback, because many machines map their own name to one.
 
 use std::borrow::Cow;
 use std::io;
