@@ -1,4 +1,8 @@
 //! The rules for elections, which judge by the result: a leader that works and stays.
+//!
+//! An election is vacant if its leader was lost and too few candidates stand, if none is eligible, or
+//! if a transfer has left none. So is one that has had no leader for 45 s, or whose leader has been
+//! starting, or has been asked to stop its work, for that long.
 
 use std::collections::{BTreeMap, BTreeSet};
 

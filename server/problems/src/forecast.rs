@@ -3,6 +3,8 @@
 //! A window of time is divided into quarters, each represented by its greatest free space, so that
 //! the cycles of compactions and backups cancel out. The slowest decline between two quarters is the
 //! trend, so a single import has none, and a cleanup ends it at once.
+//!
+//! The samples are kept in memory, so a forecast starts anew when the member restarts.
 
 use std::collections::VecDeque;
 

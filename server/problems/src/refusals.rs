@@ -1,5 +1,7 @@
 //! Candidates that a member keeps refusing for lack of permission. They write no key, so an election
 //! that has only such candidates would otherwise look unused.
+//!
+//! A candidate that cannot log in is never listed, because anyone could then raise alerts.
 
 use std::collections::BTreeMap;
 

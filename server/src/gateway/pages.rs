@@ -1,5 +1,9 @@
 //! The pages that are served over plain HTTP and are not RPCs: the version, health checks with
 //! etcd's texts, and metrics. Load balancers, Kubernetes probes, Patroni and Prometheus read them.
+//!
+//! With the default election timeout, `/readyz` fails after 1.5 s without a leader or quorum, and when
+//! a write has waited for 3 s at the log or 15 s at the store. `/livez` fails only for such writes,
+//! after 3 s and 60 s.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -4,6 +4,8 @@
 //! samples in the replicated state, and the others adopt them. The wall clock is used once, at
 //! start, for the time since the last record. So downtime counts, but a jump of a running member's
 //! clock does not.
+//!
+//! A member whose wall clock is ahead when it starts can therefore shorten the history by as much.
 
 use std::time::Duration;
 

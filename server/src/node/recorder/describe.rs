@@ -1,6 +1,8 @@
 //! Turns the records of locks, elections, jobs and instances into entries of the history. Of the
 //! labels it copies only `host` and `pid`, because `command` and others may contain secrets.
 //! These functions may read from the store, so they run on blocking threads.
+//!
+//! A holder counts as lost when its session expires, which is up to one TTL after its failure.
 
 use std::collections::BTreeMap;
 

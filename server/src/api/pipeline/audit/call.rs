@@ -1,4 +1,7 @@
 //! Collects the facts about one call, decides whether it is logged, and writes its entries.
+//!
+//! Clients sometimes send a password as the name, so an unknown user is logged as `(unknown user)`.
+//! Successes of HTTP Basic authentication are logged once a minute per user and IP address.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

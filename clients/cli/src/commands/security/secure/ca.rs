@@ -1,4 +1,8 @@
 //! The CA that signs for `tenure secure`: a generated one, or the operator's own.
+//!
+//! Its key may be RSA with 2048 to 8192 bits, P-256, P-384, P-521 or Ed25519, in PKCS#8, PKCS#1 or
+//! SEC1. Its name constraints must permit all hosts and `--names`. A CA that is removed from `ca.crt`
+//! stays in each host's copy until that copy is deleted.
 
 use std::collections::BTreeSet;
 use std::path::Path;
