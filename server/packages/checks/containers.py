@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs the commands of docs/operations/installing.md word for word, and tries the image with users' settings.
+"""Runs "Containers" of docs/operations/installing.md word for word, and tries the image with users' settings.
 
     containers.py [ARCHIVE]    by default, the image in dist/
 
@@ -22,7 +22,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
-PAGE = (ROOT / "docs/operations/installing.md").read_text()
+PAGE = (ROOT / "docs/operations/installing.md").read_text().split("\n## Containers\n")[1]
 TIMEOUT_S = 300
 OPEN = "ALLOW_NONE_AUTHENTICATION=yes"
 
