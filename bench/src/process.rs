@@ -1,4 +1,5 @@
-//! CPU time and memory of processes, read from `/proc`. Linux only.
+//! CPU time and memory of processes, read from `/proc`. Linux only. Resident memory includes mapped
+//! files, such as etcd's database.
 
 use std::fs;
 use std::time::Duration;

@@ -1,6 +1,10 @@
 //! Measures fan-out: many watchers on few streams watch the same key while other callers
 //! put. Every watcher must receive every event once and in order. Each value contains the time at
 //! which its put was due, which gives the age of each event.
+//!
+//! If several threads of the server serve clients, a put does not wait for the delivery of earlier
+//! events. Writers without a rate limit can then outrun the watchers, and an event's age includes
+//! its time in their queues.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

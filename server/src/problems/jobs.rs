@@ -1,4 +1,6 @@
 //! Reports scheduled jobs from their records: counts, and series for a bounded number of names.
+//!
+//! A scan examines at most 100,000 keys `once/NAME`, or 64 MiB of them. The others are not counted.
 
 use std::sync::Arc;
 

@@ -1,4 +1,8 @@
 //! A call about one acquisition reads equally many keys in a small and in a large session or lock.
+//!
+//! docs/reference/limits.md lists the main exceptions. Besides those, `EndAcquisitions` checks a
+//! permission for each unacknowledged revocation, and a call with a token but no owner searches the
+//! shared holders, because their index has no order by token.
 
 use tenure_proto::tenure::v1::LockSpec;
 use tenure_recipes::acquisitions;

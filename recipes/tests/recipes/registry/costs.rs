@@ -1,4 +1,8 @@
 //! A change of one instance reads equally many keys in a small and in a large service.
+//!
+//! docs/reference/limits.md lists the main exceptions. A change also reads all instances if the
+//! service has projections and an instance of weight 0, or if it changes the projections or the
+//! health check. A drain with `min_available` counts routable instances up to that minimum.
 
 use std::sync::Arc;
 
