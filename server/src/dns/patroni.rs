@@ -7,6 +7,10 @@
 //! | `members/NAME` | JSON with the node's `conn_url`, `role`, `state` and `tags`        |
 //!
 //! The last two are attached to the node's lease, so they disappear with a failed node.
+//!
+//! The scope `pg_main` also resolves as `pg-main`, and group 0 of the Citus cluster `demo` is
+//! `primary.0.demo.service.tenure`. If a registered service has the name of a scope, the names with
+//! a role belong to Patroni, and all others to the service.
 
 use serde_json::Value;
 
