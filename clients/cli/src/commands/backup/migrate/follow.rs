@@ -1,4 +1,5 @@
-//! Copies the source's changes after the initial copy, until the cutover.
+//! Copies the source's changes after the initial copy, until the cutover. The changes of one
+//! revision are copied in one transaction, up to 128 keys and 1 MiB.
 
 use std::time::Duration;
 

@@ -1,5 +1,9 @@
 //! Copies roles and users. A snapshot file has the hashes of passwords; a running cluster does not
 //! show them, so they can be neither read from a running source nor compared at the target.
+//!
+//! Whatever is removed from the source while the command runs is also removed from the target. If
+//! the target has authentication enabled, `root` and the command's own user keep their passwords
+//! and the role `root`.
 
 use std::collections::BTreeSet;
 
