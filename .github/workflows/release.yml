@@ -1,4 +1,5 @@
-# Makes, checks and uploads a release when its tag is pushed. CONTRIBUTING.md has the owner's steps.
+# Makes, checks and uploads a release when its tag is pushed.
+# docs/internals/releasing.md has the owner's steps.
 name: Release
 on:
   push:
