@@ -170,6 +170,33 @@ fn unscheduled_run_after_a_failure_warns_that_it_takes_a_new_slot() {
 }
 
 #[test]
+fn run_at_a_terminal_takes_no_new_slot_after_a_failure() {
+    let member = Single::start(&[]);
+    let at_terminal = |flags: &str| {
+        let tenure = env!("CARGO_BIN_EXE_tenure");
+        let line =
+            format!("{tenure} lock job --endpoints {} --once-per 1d {flags} -- true", member.address());
+        std::process::Command::new("script").args(["-qec", &line, "/dev/null"]).output().unwrap()
+    };
+
+    for state in ["failed", "started"] {
+        let staged = stage_run(&member, state, 34 * 3_600);
+        let refused = at_terminal("");
+        let text = printed(&refused);
+        assert_eq!((refused.status.code(), stored_run(&member).slot), (Some(77), staged.slot), "{text}");
+
+        let slot = text.split_once("--slot ").expect(&text).1.split(' ').next().unwrap();
+        assert!(at_terminal(&format!("--slot {slot}")).status.success());
+        assert!(stored_run(&member).slot > staged.slot);
+    }
+
+    stage_run(&member, "failed", 34 * 3_600);
+    assert!(at_terminal("--rerun").status.success());
+    stage_run(&member, "succeeded", 48 * 3_600);
+    assert!(at_terminal("").status.success());
+}
+
+#[test]
 fn why_names_the_key_that_blocks_a_shedlock_task() {
     let member = Single::start(&[]);
     for (until, is_blocked) in [("2999-01-01T00:00:00.123000457Z", true), ("1970-01-01T00:00:00Z", false)] {

@@ -1,5 +1,6 @@
 //! The options of `tenure lock` for jobs that start at most once per period.
 
+use std::io::IsTerminal;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
@@ -15,7 +16,7 @@ use crate::{duration, signals};
 
 const DAY_S: u64 = 86_400;
 const PERIOD_MAX: Duration = Duration::from_secs(366 * DAY_S);
-/// Time limit for reading the previous run, which serves only for a warning.
+/// Time limit for reading the previous run, which serves only to recognise a mistaken run by hand.
 const PREVIOUS_RUN_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Args, Default)]
@@ -76,6 +77,9 @@ impl OnceArgs {
         if !self.rerun {
             let previous = tokio::time::timeout(PREVIOUS_RUN_TIMEOUT, lock.last_run()).await;
             let previous = previous.ok().and_then(Result::ok).flatten();
+            if let Some(previous) = previous.as_ref().filter(|_| std::io::stdin().is_terminal()) {
+                self.check_manual_run(lock, name, slot, previous).await?;
+            }
             return Ok(Plan { job: self.prepare(lock.clone(), slot), slot, previous });
         }
 
@@ -134,27 +138,53 @@ impl OnceArgs {
         if self.retry { once.retry() } else { once }
     }
 
-    /// Warns if `run` looks like the manual repetition of a failed or missed run, but has taken a new slot.
-    pub fn report_new_slot(&self, name: &str, run: &Run, previous: &Run) {
+    /// Returns the failed or missed slot that this run was probably meant to make up, if it takes the
+    /// new `slot` instead.
+    fn meant_slot(&self, slot: i64, previous: &Run, has_failed: bool) -> Option<i64> {
+        let period_ms = i64::try_from(self.once_per?.as_millis()).ok()?;
         let missed = Record::from(previous.clone()).missed(self.trigger_unix_ms);
-        let missed = missed.map(|(slot, _)| slot).filter(|slot| *slot < run.slot);
-        let due_slot = missed.or(run.follows_failure.then_some(previous.slot));
-        let Some(due_slot) = due_slot.filter(|_| run.attempt <= 1 && self.slot.is_none()) else { return };
+        let missed = missed.map(|(missed, _)| missed).filter(|missed| *missed < slot);
+        let due_slot = missed.or(has_failed.then_some(previous.slot))?;
 
-        let period_ms = run.period_s.max(1) * 1_000;
         let shift_ms = self.trigger_unix_ms.saturating_sub(trigger_of(previous)).rem_euclid(period_ms);
         let is_regular = shift_ms.min(period_ms - shift_ms) < period_ms / JITTER_DIVISOR;
 
         // --retry repeats only a run of the current slot, so its user probably meant the failed one. A
         // schedule that always passes --retry can silence this with --quiet.
-        let is_late_retry = run.follows_failure && self.retry && !self.quiet;
-        if !is_regular || is_late_retry {
+        let is_late_retry = has_failed && self.retry && !self.quiet;
+        (due_slot < slot && self.slot.is_none() && (!is_regular || is_late_retry)).then_some(due_slot)
+    }
+
+    /// Refuses to take the scheduler's next slot for a person who meant an earlier one.
+    async fn check_manual_run(
+        &self,
+        lock: &Lock,
+        name: &str,
+        slot: i64,
+        previous: &Run,
+    ) -> Result<(), Failure> {
+        let has_failed = previous.state == RunState::Failed || lock.is_interrupted(previous).await?;
+        let Some(meant) = self.meant_slot(slot, previous, has_failed) else { return Ok(()) };
+        Err(Failure::failed(format!(
+            "this run of {name} would take the new slot {0}, so that a scheduled run in that period would be \
+             skipped; add --rerun to make up the slot {1}, or --slot {0} to take the new one",
+            jobs::format_slot(slot),
+            jobs::format_slot(meant)
+        )))
+    }
+
+    /// Warns if `run` looks like the manual repetition of a failed or missed run, but has taken a new slot.
+    /// Without a terminal, it may as well be a scheduler's run after a reboot.
+    pub fn report_new_slot(&self, name: &str, run: &Run, previous: &Run) {
+        if let Some(meant) =
+            self.meant_slot(run.slot, previous, run.follows_failure).filter(|_| run.attempt <= 1)
+        {
             warn(&format!(
                 "this run of {name} takes the new slot {}, so a scheduled run in that period will be skipped \
                  unless you delete the key {} first; --rerun would have run the slot {}",
                 jobs::format_slot(run.slot),
                 Run::key(name),
-                jobs::format_slot(due_slot)
+                jobs::format_slot(meant)
             ));
         }
     }
