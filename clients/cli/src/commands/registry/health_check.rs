@@ -5,6 +5,7 @@
 //! certificate that is passed as `--check-cacert` is accepted even after its expiry.
 
 use std::io;
+use std::net::{IpAddr, UdpSocket};
 use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -39,6 +40,8 @@ const EXIT_MARKER: &str = "<tenure-exit>";
 /// differ each time, for example by a timestamp.
 const LOG_BURST: u32 = 5;
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
+/// Time limit for a connection within this machine. Two of them fit into the margin of a check's timeout.
+const OWN_ADDRESS_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// Health check flags of `tenure register` and `tenure elect`.
 #[derive(Args)]
@@ -90,7 +93,10 @@ fn parse_check(text: &str) -> Result<Check, String> {
     match text.strip_prefix("exec:") {
         Some(script) if script.trim().is_empty() => Err("expected a script after exec:".to_owned()),
         Some(script) => Ok(Check::Exec { script: script.to_owned() }),
-        None => tenure_health::parse(text).map(|check| Check::Probe(check.into())),
+        None => match tenure_health::parse(text) {
+            Ok(check) => Ok(Check::Probe(check.into())),
+            Err(reason) => Err(format!("{reason}; for a script, use exec:SCRIPT")),
+        },
     }
 }
 
@@ -236,7 +242,7 @@ impl LocalCheck {
         Arc::new(LoggedCheck { check: self, name, endpoints, logged, is_passing: AtomicBool::new(false) })
     }
 
-    pub async fn run(&self) -> Verdict {
+    async fn run(&self) -> Verdict {
         let timeout = self.times.timeout;
         match &self.check {
             Check::Probe(probe) => {
@@ -284,7 +290,7 @@ impl LoggedVerdict {
 impl LoggedCheck {
     /// Runs the check once, and logs the verdict if it differs from the previous one.
     pub async fn run(self: Arc<Self>) -> CheckResult {
-        let verdict = self.check.run().await;
+        let verdict = self.verdict().await;
 
         let passes = verdict.health == Health::Passing;
         let passed_before = self.is_passing.swap(passes, Ordering::Relaxed);
@@ -306,29 +312,52 @@ impl LoggedCheck {
         CheckResult { health: verdict.health, note: verdict.reason }
     }
 
-    /// Warns of ports that are open on the check's host but not on the published one. The health
+    /// Runs the check. It does not start to pass while the instance's first address is certainly closed.
+    pub async fn verdict(&self) -> Verdict {
+        let verdict = self.check.run().await;
+        if verdict.health == Health::Critical || self.is_passing.load(Ordering::Relaxed) {
+            return verdict;
+        }
+
+        // Only an address of this machine can be bound.
+        let is_own = |endpoint: &&Endpoint| {
+            strip_brackets(&endpoint.host).parse::<IpAddr>().is_ok_and(|ip| UdpSocket::bind((ip, 0)).is_ok())
+        };
+        let Some(endpoint) = self.endpoints.first().filter(is_own) else { return verdict };
+        match self.find_closed(endpoint, OWN_ADDRESS_TIMEOUT).await {
+            Some((io::ErrorKind::ConnectionRefused, text)) => Verdict::critical(text),
+            _ => verdict,
+        }
+    }
+
+    /// Warns of other ports that are open on the check's host but not on the published one. The health
     /// stays as it is, because a machine cannot always reach the address that its clients use.
     async fn warn_of_closed_endpoints(self: Arc<Self>) {
-        let checked = strip_brackets(&self.check.host);
-        let connect = |host: &str, port: u32| {
-            let connecting = TcpStream::connect(format_authority(host, port));
-            let limited = tokio::time::timeout(self.check.times.timeout, connecting);
-            async { limited.await?.map(drop) }
-        };
-
-        for Endpoint { host, port, .. } in &self.endpoints {
-            if host != checked
-                && connect(checked, *port).await.is_ok()
-                && let Err(error) = connect(host, *port).await
-            {
-                warn(&format!(
-                    "{} passes its check on {checked}, but its published address {} accepts no connection: \
-                     {error}; make the service listen there, or set --host",
-                    self.name,
-                    format_authority(host, *port)
-                ));
+        for endpoint in &self.endpoints {
+            if let Some((_, text)) = self.find_closed(endpoint, self.check.times.timeout).await {
+                warn(&format!("{}: {text}", self.name));
             }
         }
+    }
+
+    /// Returns the error and its description if a port is open only on the check's host.
+    async fn find_closed(&self, endpoint: &Endpoint, timeout: Duration) -> Option<(io::ErrorKind, String)> {
+        let checked = strip_brackets(&self.check.host);
+        let connect = async |host: &str| {
+            tokio::time::timeout(timeout, TcpStream::connect(format_authority(host, endpoint.port))).await?
+        };
+        if endpoint.host == checked {
+            return None;
+        }
+
+        let error = connect(&endpoint.host).await.err()?;
+        connect(checked).await.ok()?;
+        let published = format_authority(&endpoint.host, endpoint.port);
+        let text = format!(
+            "the check passes on {checked}, but the published address {published} accepts no connection: \
+             {error}; make the service listen there, or set --host"
+        );
+        Some((error.kind(), text))
     }
 }
 

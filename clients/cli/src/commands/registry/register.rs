@@ -64,7 +64,8 @@ command was not run.
 Examples:
   tenure register web --port 8080 --kill-mode mixed -- ./server --listen 8080
   tenure register web --port 8080 --check http:/healthz --every 5s -- ./server
-  tenure register web --port http=8080 --port metrics=9100 --tag canary --version 2.1 -- ./server
+  tenure register web --port http=8080 --port metrics=9100 --tag canary \\
+      --version 2.1 -- ./server
   tenure register cache --port 6379 --check tcp
   tenure register db --host 10.0.0.9 --port 5432 --remote --check tcp
   tenure register --file services.yaml
@@ -94,8 +95,8 @@ pub struct Register {
     /// Start CMD without waiting for the cluster, and retry the registration until it succeeds
     #[arg(long)]
     no_wait: bool,
-    /// Delay between deregistering and signalling CMD, so that clients can stop sending requests
-    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = duration::parse, requires = "command")]
+    /// Delay between deregistering and signalling CMD, so that cached DNS records expire
+    #[arg(long, value_name = "DURATION", default_value = "8s", value_parser = duration::parse, requires = "command")]
     shutdown_delay: Duration,
     #[command(flatten)]
     stop: StopOptions,

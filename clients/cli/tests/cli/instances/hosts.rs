@@ -97,13 +97,20 @@ fn limited_user_keeps_a_drain_only_for_their_service() {
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
-fn published_address_that_refuses_what_the_check_accepts_is_reported() {
+fn published_address_that_refuses_what_the_check_accepts_gets_no_traffic() {
     let registry = Registry::start();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
 
     let list = format!("{{service: web, host: 127.0.0.2, port: {port}, check: 'tcp://127.0.0.1:{port}'}}");
-    Daemon::start(&registry, &list, "").wait_for_log(&format!("127.0.0.2:{port} accepts no connection"));
+    let daemon = Daemon::start(&registry, &list, "");
+    daemon.wait_for_log(&format!(
+        "fails: the check passes on 127.0.0.1, but the published address 127.0.0.2:{port}"
+    ));
+    assert_ne!(registry.instance("web")["health"], "passing");
+
+    let _published = TcpListener::bind(("127.0.0.2", port)).unwrap();
+    registry.wait_for("web", "health", "passing");
 }
 
 #[test]

@@ -169,5 +169,6 @@ impl Instances {
 /// Runs the plan's check once. If it passes, the instance skips the health `starting`.
 async fn with_first_result(instance: Instance, plan: &Planned) -> Instance {
     let Some(check) = &plan.local_check else { return instance };
-    if check.run().await.health == Health::Passing { instance.health(Health::Passing) } else { instance }
+    let check = check.clone().logged(plan.name().to_string(), plan.registration.endpoints.clone());
+    if check.verdict().await.health == Health::Passing { instance.health(Health::Passing) } else { instance }
 }
