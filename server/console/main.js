@@ -231,7 +231,10 @@ function refresh() {
 function logout() {
   if (drafts.hasUnsaved && !confirm("Log out and discard your unsaved changes?")) return;
   drafts.discard(() => true);
-  cluster.logout();
+  cluster.logout().catch((/** @type {Error} */ failure) => {
+    loginReason = `This tab has forgotten your login, but its token may stay valid until it expires: ${failure.message}`;
+    redraw();
+  });
   restart();
 }
 
@@ -263,7 +266,7 @@ function identify(caller) {
   const { user = "", refusal } = caller;
   // The end of a login stays the reason, although its token is dropped.
   if (!refusal || !loginReason || cluster.hasLogin) loginReason = refusal ?? "";
-  if (!user) cluster.logout();
+  if (!user) cluster.forgetLogin();
   if (JSON.stringify(caller) === identity) return;
 
   identity = JSON.stringify(caller);

@@ -102,14 +102,20 @@ export class Cluster {
    * @param {string} password
    */
   async login(name, password) {
-    this.logout();
+    this.forgetLogin();
     this.#token = (await this.call("/v3/auth/authenticate", { name, password })).token;
     this.user = name;
     remember("token", this.#token);
   }
 
-  /** Forgets the token. The server stores none, so there is nothing to revoke. */
-  logout() {
+  /** Forgets the token at once, and returns when the cluster has revoked it. */
+  async logout() {
+    const revoked = this.call("/ui/logout");
+    this.forgetLogin();
+    await revoked;
+  }
+
+  forgetLogin() {
     this.#token = "";
     this.user = "";
     remember("token", undefined);

@@ -32,6 +32,11 @@ struct LocalCall<H> {
 }
 
 impl Api {
+    /// Revokes the login token in `metadata` on all members.
+    pub async fn logout(&self, metadata: &HeaderMap) -> Result<(), Status> {
+        self.pipeline.authenticator.revoke(metadata).await.map_err(status::from_error)
+    }
+
     /// Runs the gateway's `handler` for the caller. The audit log shows `request`.
     pub async fn call<R: Send + 'static, F: Future<Output = Result<R, Status>> + Send>(
         &self,

@@ -8,6 +8,7 @@
 //! A token expires when it was not used for the configured time. Each member tracks when it last
 //! saw a token. For other members and for restarts, uses are also recorded in a lease, at most ten
 //! times per lifetime. A token that is used only briefly needs no lease: it is valid by its age.
+//! A logout grants another lease, which marks the token as revoked until it has expired.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -183,6 +184,13 @@ impl Tokens {
         }
         entry.recorded_ms.store(unix_ms, Ordering::Relaxed);
         Some((entry.token.clone(), LastUse::Unrecorded(lease())))
+    }
+
+    /// Returns the lease that exists if the token is revoked. A JWT cannot be revoked.
+    pub fn revocation(&self, text: &[u8], key: &[u8]) -> Option<TokenLease> {
+        let Kind::Native { lifetime_ms, .. } = self.kind else { return None };
+        // It must outlast the lease of the token's last use. No token contains a space.
+        Some(token_lease(&[b"revoked ", text].concat(), key, lifetime_ms.saturating_mul(2)))
     }
 
     /// Remembers a token whose last use was [`LastUse::Unknown`], and whose lease exists.

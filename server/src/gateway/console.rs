@@ -10,6 +10,7 @@
 //! | `/ui/activity` | recent request rates, latencies, data sizes and changes of the leader      |
 //! | `/ui/times`    | the times at which this member applied the given revisions                 |
 //! | `/ui/decode`   | values of the server's own keys as JSON, given the keys and values         |
+//! | `/ui/logout`   | an empty object, once the request's token is revoked                       |
 //!
 //! None of them requires a login, because a login needs a quorum. They reveal no keys or values.
 //! All addresses are relative, so that a proxy can serve the console below a path prefix.
@@ -131,6 +132,10 @@ pub async fn handle(shared: &Shared, request: Request<Body>) -> Response<Body> {
     match (name, &head.method) {
         ("decode", &Method::POST) => json_response(decode(shared, &head, body).await),
         ("times", &Method::POST) => json_response(times(shared, &head, body).await),
+        ("logout", &Method::POST) => match shared.api.logout(&head.headers).await {
+            Ok(()) => json_response(Ok("{}".to_owned())),
+            Err(status) => text_response(StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", status.message())),
+        },
         (_, &Method::GET | &Method::HEAD) => match name {
             "settings" => json_response(Ok(settings_json(shared, &head).await.to_string())),
             "status" => json_response(Ok(shared.monitor.status().await.to_string())),

@@ -123,7 +123,10 @@ test("a draft outlasts the end of a login", async () => {
 test("a login outlasts a reload, but not a logout", async () => {
   await page.reload();
   await appears("green");
+  const revoked = page.waitForResponse((response) => response.url().endsWith("/ui/logout"));
   await button("Log out").click();
+  assert.equal((await revoked).status(), 200);
+  assert.ok(await (await revoked).request().headerValue("authorization"));
   await button("Log in").waitFor();
   assert.equal(await page.getByText("green").count(), 0);
   await page.reload();

@@ -163,3 +163,40 @@ fn decode_endpoint_decodes_reserved_values() {
         assert!(send(port, "POST", "/ui/decode", "", malformed).0.contains(" 400 "), "{malformed}");
     }
 }
+
+#[test]
+fn logout_revokes_only_its_token_on_every_member() {
+    let cluster = Cluster::start(2);
+    let ports: Vec<u16> = cluster.members.iter().map(|member| member.launch.client_port).collect();
+    for (path, body) in [
+        ("user/add", r#"{"name":"root","password":"secret"}"#),
+        ("user/grant", r#"{"user":"root","role":"root"}"#),
+        ("enable", "{}"),
+    ] {
+        let (head, body) = send(ports[0], "POST", &format!("/v3/auth/{path}"), "", body);
+        assert!(head.contains(" 200 "), "{path}: {body}");
+    }
+    let login = || {
+        let body =
+            send(ports[0], "POST", "/v3/auth/authenticate", "", r#"{"name":"root","password":"secret"}"#).1;
+        format!(
+            "Authorization: {}\r\n",
+            serde_json::from_str::<Value>(&body).unwrap()["token"].as_str().unwrap()
+        )
+    };
+    let put = |port, token: &str| send(port, "POST", "/v3/kv/put", token, r#"{"key":"Zm9v"}"#);
+    let ended = login();
+    assert!(ports.iter().all(|port| put(*port, &ended).0.contains(" 200 ")));
+    let other = login();
+
+    // The second logout has nothing left to do.
+    for _ in 0..2 {
+        assert!(send(ports[0], "POST", "/ui/logout", &ended, "").0.contains(" 200 "));
+    }
+
+    for port in ports {
+        // This write returns after the member has applied the revocation.
+        assert!(put(port, &other).0.contains(" 200 "));
+        assert!(put(port, &ended).1.contains("invalid auth token"));
+    }
+}

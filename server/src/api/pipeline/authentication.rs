@@ -71,6 +71,10 @@ fn token_header(headers: &HeaderMap) -> Option<&HeaderValue> {
     headers.get(&TOKEN).or_else(|| headers.get(AUTHORIZATION))
 }
 
+fn token_text(value: &HeaderValue) -> &[u8] {
+    value.as_bytes().strip_prefix(BEARER).unwrap_or(value.as_bytes())
+}
+
 impl Authenticator {
     pub fn new(node: &Node, credentials: Credentials, has_legacy_auth: bool) -> Authenticator {
         let token_leases = TokenLeases::new(node);
@@ -129,6 +133,18 @@ impl Authenticator {
         Ok(caller)
     }
 
+    /// Revokes the request's token. Does nothing if it is invalid already, or a JWT.
+    pub async fn revoke(&self, headers: &HeaderMap) -> Result<(), Error> {
+        if let Some(value) = token_header(headers)
+            && self.verify_token(value).await?.is_some()
+            && let Some(key) = self.authorizer.signing_key()
+            && let Some(lease) = self.credentials.tokens.revocation(token_text(value), &key.0)
+        {
+            self.token_leases.grant(lease).await?;
+        }
+        Ok(())
+    }
+
     /// Records the time for the problem `legacy-login`, unless the caller has a valid login.
     async fn record_missing_login(&self, caller: &Caller) {
         let is_missing = match caller.author() {
@@ -175,9 +191,7 @@ impl Authenticator {
     /// was issued. Returns `None` for an invalid token. Renews the lease of a long-lived token in
     /// the background.
     async fn verify_token(&self, value: &HeaderValue) -> Result<Option<Arc<Token>>, Error> {
-        let text = value.as_bytes();
-        let text = text.strip_prefix(BEARER).unwrap_or(text);
-
+        let text = token_text(value);
         let tokens = &self.credentials.tokens;
         // This member may not have received the key yet. After a recovery there is none until the
         // first login, but a JWT does not depend on it.
@@ -189,6 +203,10 @@ impl Authenticator {
             None if tokens.needs_signing_key() => return Ok(None),
             None => bytes::Bytes::new(),
         };
+        // This comes first, because a validation counts as a use.
+        if tokens.revocation(text, &key).is_some_and(|lease| self.token_leases.is_applied(lease)) {
+            return Ok(None);
+        }
         let Some((token, last_use)) = tokens.validate(text, &key) else { return Ok(None) };
 
         // A long-lived token is valid only while its lease exists, so using it renews the lease.

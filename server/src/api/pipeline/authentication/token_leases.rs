@@ -32,9 +32,14 @@ impl TokenLeases {
 
     /// Returns whether this member's state has the lease. Clients can choose lease IDs, so only an
     /// internal lease counts.
-    fn is_applied(&self, lease: TokenLease) -> bool {
+    pub fn is_applied(&self, lease: TokenLease) -> bool {
         let machine = self.view.machine();
         machine.leases().get(LeaseId(lease.id)).is_some_and(|lease| lease.owner == LeaseOwner::Internal)
+    }
+
+    /// Grants a lease that belongs to the server.
+    pub async fn grant(&self, lease: TokenLease) -> Result<(), Error> {
+        self.leases.grant(None, lease.id, lease.ttl_s).await.map(drop)
     }
 
     /// Renews or grants the lease in the background. A later use of the token repairs a failure.
