@@ -22,6 +22,8 @@ pub struct Patience {
     is_candidate: bool,
     /// The refusal that was printed last. The inner `None` stands for an outage, whose message varies.
     reported: Option<Option<String>>,
+    /// The failure of the previous attempt, if a member responded.
+    last_refusal: Option<Failure>,
     /// When a wait last ended at another cluster.
     met_other_cluster: Option<Instant>,
 }
@@ -36,6 +38,7 @@ impl Patience {
             started: Instant::now(),
             is_candidate: false,
             reported: None,
+            last_refusal: None,
             met_other_cluster: None,
         }
     }
@@ -86,10 +89,11 @@ impl Patience {
         self.pause(error.clone().into()).await.map_err(|_| error)
     }
 
-    /// Prints a new cause and pauses, or returns `failure` once the limit has passed.
+    /// Prints a new cause and pauses, or returns `failure` once the limit has passed. One lost response
+    /// does not hide the refusal before it.
     pub async fn pause(&mut self, failure: Failure) -> Result<(), Failure> {
         if self.is_limited && self.started.elapsed() >= self.ttl {
-            return Err(failure);
+            return Err(self.last_refusal.take().filter(|_| failure.had_no_response()).unwrap_or(failure));
         }
 
         let refusal = (!failure.had_no_response()).then(|| failure.message());
@@ -99,6 +103,8 @@ impl Patience {
             warn(&format!("retrying{limit}: {}", failure.message()));
             self.reported = Some(refusal);
         }
+
+        self.last_refusal = (!failure.had_no_response()).then_some(failure);
 
         // The jitter spreads out machines that have started together.
         tokio::time::sleep(pause.mul_f64(rand::random_range(0.5..1.5))).await;
@@ -116,4 +122,19 @@ impl Patience {
 
 fn is_denied(error: &Error) -> bool {
     matches!(error, Error::Refused { code: tonic::Code::PermissionDenied, .. })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn lost_response_at_the_limit_reports_the_refusal_before_it() {
+        let mut patience = Patience::new(Duration::MAX);
+        patience.pause(Failure::not_acquired("in use")).await.unwrap();
+
+        patience.ttl = Duration::ZERO;
+        let lost = Error::Unknown("timed out".into());
+        assert!(patience.pause(lost.into()).await.unwrap_err().is_not_acquired());
+    }
 }

@@ -108,7 +108,8 @@ async fn rejected_commands_have_distinct_exit_codes() {
     let args = ["register", "s", "--port", "1", "--endpoints", &endpoint, "--", "sleep", "1000"];
     let registered = Running::start(&args);
     until("the instance is registered", || tenure(&["show", "s", "--endpoints", &endpoint]).status.success());
-    assert_eq!(run_err(&args).0, 75);
+    let (code, stderr) = run_err(&args);
+    assert_eq!(code, 75, "{stderr}");
     registered.signal(Signal::TERM);
     assert_eq!(registered.wait_exit_code(), 128 + 15);
 
