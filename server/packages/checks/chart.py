@@ -66,6 +66,7 @@ CASES = [
     (f"fullnameOverride=own,{BACKUP},{USER}", True, "!fresh-"),
     ("fullnameOverride=own,init=true,podMonitor.enabled=true", True, "!name: fresh"),
     ("fullnameOverride=Own", False, "fullnameOverride"),
+    (f"fullnameOverride={'a' * 52},{BACKUP}", True, f"name: {'a' * 45}-backup"),
     ("createCertificates=true", False, "cannot keep its CA under `helm template`"),
     (USER, True, r"--users={\"app\":[\"lock jobs/\",\"keys /a --read\"]}"),
     (f"{USER},members=4", True, "--member=fresh-3=https://fresh-3.fresh-members.default.svc:2380"),
@@ -104,6 +105,11 @@ def main(helm: str, chart: str) -> None:
         is_as_expected = (text.removeprefix("!") in output) != text.startswith("!")
         if (result.returncode == 0) != is_accepted or not is_as_expected:
             sys.exit(f"with {values}: expected {text!r}, got\n{output}")
+
+    for release in ("1st", "my.release", "a" * 53):
+        result = subprocess.run([helm, "template", release, chart], capture_output=True, text=True, check=False)
+        if "must start with a letter" not in result.stderr:
+            sys.exit(f"the release name {release} was not refused: {result.stderr}")
 
 
 if __name__ == "__main__":

@@ -29,7 +29,7 @@ pub struct ChartSetup {
     /// All users of the chart with their grants, such as {"app": ["lock jobs/", "keys a --read"]}
     #[arg(long, value_name = "JSON", value_parser = parse_users)]
     users: Permissions,
-    /// A member to add, unless the cluster has one with this name or peer URL
+    /// The chart's last member, which is added unless the cluster has one with this name or peer URL
     #[arg(long, value_name = "NAME=URL", value_parser = parse_member)]
     member: Option<(String, String)>,
     #[command(flatten)]
@@ -63,6 +63,16 @@ impl ChartSetup {
 
         if let Some((name, url)) = &self.member {
             let members = client.members().list().await?;
+            let is_surplus = |peer_url: &String| is_later_pod(name, url, peer_url);
+            if let Some(surplus) = members.iter().find(|member| member.peer_urls.iter().any(is_surplus)) {
+                return Err(Failure::failed(format!(
+                    "the chart runs no pod for the member at {}, so the cluster may not survive another failure or \
+                     an upgrade; run `tenure member remove {:x}`, or raise the value members",
+                    surplus.peer_urls.join(","),
+                    surplus.id
+                )));
+            }
+
             if !members.iter().any(|member| member.name == *name || member.peer_urls.contains(url)) {
                 let is_learner = false;
                 client.members().add(vec![url.clone()], is_learner).await?;
@@ -79,6 +89,17 @@ impl ChartSetup {
             foreign.join(", ")
         )))
     }
+}
+
+/// Returns whether `peer_url` belongs to a pod of the same StatefulSet as `last`, with a higher number.
+fn is_later_pod(last: &str, last_url: &str, peer_url: &str) -> bool {
+    let Some((prefix, Ok(number))) =
+        last.rsplit_once('-').map(|(prefix, number)| (prefix, number.parse::<u8>()))
+    else {
+        return false;
+    };
+    (number..u8::MAX)
+        .any(|number| peer_url == last_url.replacen(last, &format!("{prefix}-{}", number + 1), 1))
 }
 
 /// Adds, changes and removes the chart's users. Returns the wanted users that it does not own.

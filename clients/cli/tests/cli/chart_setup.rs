@@ -82,3 +82,18 @@ fn member_is_added_once() {
     }
     assert_eq!(member.ok("member ls").matches(&url).count(), 1);
 }
+
+#[test]
+fn member_beyond_the_last_pod_fails_the_setup() {
+    let member = Single::start(&[]);
+    let port = crate::fixture::free_ports(1);
+    let setup_of = |number: u8| {
+        run(&member, &format!("{} --member db-{number}=http://db-{number}.localhost:{port}", setup("{}")))
+    };
+    assert!(setup_of(1).0);
+
+    let listed = member.ok("member ls");
+    let (is_success, text) = setup_of(0);
+    assert!(!is_success && text.contains("no pod for the member at http://db-1.localhost"), "{text}");
+    assert_eq!(member.ok("member ls"), listed);
+}

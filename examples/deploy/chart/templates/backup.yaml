@@ -8,7 +8,7 @@
 apiVersion: batch/v1
 kind: CronJob
 metadata:
-  name: {{ $name }}-backup
+  name: {{ $name | trunc 45 }}-backup
   labels:
     {{- include "tenure.labelsOf" (list . "-backup") | nindent 4 }}
 spec:
