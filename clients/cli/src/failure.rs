@@ -56,11 +56,13 @@ enum Kind {
 
 /// Server errors that do not say what to do, each with its remedy. The server keeps etcd's texts,
 /// because clients match them.
-const REMEDIES: [(&str, &str); 10] = [
+const REMEDIES: [(&str, &str); 11] = [
     (
         "etcdserver: permission denied",
-        "`tenure whoami` shows this user's permissions; a lease or session may also be another user's",
+        "`tenure whoami` shows this user's permissions, and root adds one with `tenure grant USER KIND NAME`; \
+         another user's lease or session is always denied",
     ),
+    ("has no capacity", "pass --capacity, or set it with `tenure policy lock NAME --capacity N`"),
     ("etcdserver: user name is empty", "authentication is enabled: pass --user, or --cert and --key"),
     ("etcdserver: root user does not exist", "create it with `tenure user add root --role root`"),
     ("etcdserver: root user does not have root role", "grant it with `tenure user grant root root`"),

@@ -139,8 +139,7 @@ pub fn settle_capacity(spec: &mut LockSpec, policy: &LockPolicy, record: &LockRe
 
     spec.capacity = if configured > 0 { configured } else { spec.capacity };
     if spec.capacity == 0 {
-        let text =
-            format!("lock {:?} has no capacity; set one in the request or the lock's policy", spec.name);
+        let text = format!("lock {:?} has no capacity in the request or in its policy", spec.name);
         return Err(Refusal::new(Reason::CapacityMismatch, text).with("capacity", 0));
     }
     if spec.permits > spec.capacity {

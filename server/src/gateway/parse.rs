@@ -46,8 +46,12 @@ pub fn parse(json: &[u8], descriptor: &MessageDescriptor, bytes_max: usize) -> R
     let mut output = Output { parsed: Parsed::default(), bytes_max };
     if !json.iter().all(u8::is_ascii_whitespace) {
         let mut reader = serde_json::Deserializer::from_slice(json);
-        let root =
-            Value { number: None, shape: Shape::One(Kind::Message(descriptor.clone())), output: &mut output };
+        let root = Value {
+            number: None,
+            name: "",
+            shape: Shape::One(Kind::Message(descriptor.clone())),
+            output: &mut output,
+        };
         root.deserialize(&mut reader).and_then(|()| reader.end()).map_err(|error| error.to_string())?;
     }
     Ok(output.parsed)
@@ -70,18 +74,19 @@ enum Shape {
 struct Value<'a> {
     /// The field's number. `None` for the request itself.
     number: Option<u32>,
+    name: &'a str,
     shape: Shape,
     output: &'a mut Output,
 }
 
 impl<'a> Value<'a> {
-    fn of(field: &FieldDescriptor, output: &'a mut Output) -> Value<'a> {
+    fn of(field: &'a FieldDescriptor, output: &'a mut Output) -> Value<'a> {
         let shape = match field.kind() {
             Kind::Message(entry) if field.is_map() => Shape::Map(entry),
             kind if field.is_list() => Shape::List(kind),
             kind => Shape::One(kind),
         };
-        Value { number: Some(field.number()), shape, output }
+        Value { number: Some(field.number()), name: field.name(), shape, output }
     }
 
     /// Returns the integers that this value may be, or `None` if it is not an integer.
@@ -247,7 +252,11 @@ impl<'de> Visitor<'de> for Value<'_> {
 
         match &self.shape {
             Shape::One(Kind::String) => self.output.parsed.bytes.extend_from_slice(text.as_bytes()),
-            Shape::One(Kind::Bytes) => decode_base64(text, &mut self.output.parsed.bytes)?,
+            Shape::One(Kind::Bytes) => {
+                decode_base64(text, &mut self.output.parsed.bytes).map_err(|error| {
+                    E::custom(format!("the field `{}` must be encoded in base64 ({error})", self.name))
+                })?
+            }
             Shape::One(Kind::Enum(values)) => {
                 let unknown = || E::custom(format!("unrecognized enum value '{quoted}'"));
                 let number = values.get_value_by_name(text).ok_or_else(unknown)?.number();
@@ -266,7 +275,12 @@ impl<'de> Visitor<'de> for Value<'_> {
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
         let Shape::List(kind) = &self.shape else { return Err(Error::invalid_type(Unexpected::Seq, &self)) };
         loop {
-            let element = Value { number: self.number, shape: Shape::One(kind.clone()), output: self.output };
+            let element = Value {
+                number: self.number,
+                name: self.name,
+                shape: Shape::One(kind.clone()),
+                output: self.output,
+            };
             if list.next_element_seed(element)?.is_none() {
                 return Ok(());
             }
@@ -323,13 +337,13 @@ impl<'de> Visitor<'de> for Nullable<'_> {
 }
 
 /// Appends the bytes that `text` encodes.
-fn decode_base64<E: Error>(text: &str, bytes: &mut Vec<u8>) -> Result<(), E> {
+fn decode_base64(text: &str, bytes: &mut Vec<u8>) -> Result<(), base64::DecodeError> {
     let has_any = |first: char, second: char| text.contains(first) || text.contains(second);
     let engine = if has_any('-', '_') { &URL_SAFE } else { &STANDARD };
     let text =
         if has_any('\r', '\n') { Cow::Owned(text.replace(['\r', '\n'], "")) } else { Cow::Borrowed(text) };
 
-    engine.decode_vec(text.as_bytes(), bytes).map_err(|error| E::custom(format!("invalid base64: {error}")))
+    engine.decode_vec(text.as_bytes(), bytes)
 }
 
 #[cfg(test)]

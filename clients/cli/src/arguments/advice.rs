@@ -62,6 +62,9 @@ pub fn with_tip(mut error: Error) -> Error {
         ErrorKind::UnknownArgument if usage.contains("tenure register ") && is_address(&argument) => {
             Some("give the address in flags: tenure register SERVICE --host HOST --port PORT".into())
         }
+        ErrorKind::MissingRequiredArgument if usage.contains("tenure break ") => {
+            Some("`tenure show NAME` prints the token of the holder or leader".into())
+        }
         ErrorKind::InvalidValue if is_unknown_kind_of_ls(&error) => {
             Some("to list keys, use `tenure get PREFIX --prefix`".into())
         }

@@ -16,11 +16,27 @@ fn mistaken_arguments_get_their_own_tip() {
         ("register web 10.0.0.7:8080", "--host HOST --port PORT", "after --"),
         ("register web 10.0.0.7", "--host HOST --port PORT", "after --"),
         ("register web 8080", "--host HOST --port PORT", "after --"),
+        ("register web --port 1 --check /health", "exec:SCRIPT", "after --"),
+        ("break jobs/a", "tenure show NAME", "after --"),
+        ("member add b --peer-urls 10.0.0.2:2380", "http://10.0.0.2:2380", "etcdserver"),
         ("register web ./server", "after --", "--host HOST"),
         ("register web './server --listen :8080'", "after --", "--host HOST"),
     ] {
         let (code, stderr) = member.err(line);
         assert!(code == 2 && stderr.contains(tip) && !stderr.contains(misleading), "{line}: {stderr}");
+    }
+}
+
+#[test]
+fn refusals_name_their_remedy() {
+    let member = Single::start(&[]);
+
+    for (line, code, remedy) in [
+        ("sem s -- true", 77, "pass --capacity"),
+        ("transfer db/other --to n1", 1, "no election named db/other"),
+    ] {
+        let (actual, stderr) = member.err(line);
+        assert!(actual == code && stderr.contains(remedy), "{line}: {actual} {stderr}");
     }
 }
 

@@ -141,3 +141,9 @@ fn neither_an_error_nor_the_encoding_is_much_larger_than_its_limit() {
     let filters = format!(r#"{{"filters":[{}-1]}}"#, "-1,".repeat(BYTES_MAX / 4));
     assert!(round_trip("WatchCreateRequest", &filters).unwrap_err().contains("--max-request-bytes"));
 }
+
+#[test]
+fn plain_text_in_a_field_of_bytes_names_the_field() {
+    let error = round_trip("PutRequest", r#"{"key":"Zm9v","value":"a.b"}"#).unwrap_err();
+    assert!(error.starts_with("the field `value` must be encoded in base64"), "{error}");
+}

@@ -60,7 +60,7 @@ pub struct Add {
     /// The new member's name
     name: String,
     /// Comma-separated peer URLs of the new member
-    #[arg(long, value_name = "URL,...", value_delimiter = ',', required = true)]
+    #[arg(long, value_name = "URL,...", value_delimiter = ',', required = true, value_parser = parse_peer_url)]
     peer_urls: Vec<String>,
     /// Add the member as a non-voting learner
     #[arg(long)]
@@ -74,7 +74,7 @@ pub struct Update {
     /// Name or ID of the member, as shown by `tenure member ls`
     member: String,
     /// New peer URLs, separated by commas
-    #[arg(long, value_name = "URL,...", value_delimiter = ',', required = true)]
+    #[arg(long, value_name = "URL,...", value_delimiter = ',', required = true, value_parser = parse_peer_url)]
     peer_urls: Vec<String>,
     #[command(flatten)]
     endpoints: Endpoints,
@@ -86,6 +86,14 @@ pub struct MemberArgs {
     member: String,
     #[command(flatten)]
     endpoints: Endpoints,
+}
+
+/// Checks a peer URL, because the server's refusal does not say what is wrong.
+fn parse_peer_url(text: &str) -> Result<String, String> {
+    if !text.contains("://") {
+        return Err(format!("the scheme is missing; use http://{text} or https://{text}"));
+    }
+    Ok(text.to_owned())
 }
 
 impl Member {

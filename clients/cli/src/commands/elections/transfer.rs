@@ -69,6 +69,12 @@ impl Transfer {
         // The transfer ID must be unique, so it combines the host name, the process ID and the
         // current leader's fencing token.
         let state = queries::inspect_election(&client, &self.name).await?;
+        if state.term.is_none() && state.candidates.is_empty() {
+            let text =
+                format!("no election named {}; `tenure ls elections` lists the names in use", self.name);
+            return Err(Failure::failed(text));
+        }
+
         let quorum = state.policy.map_or(0, |policy| policy.quorum());
         let ElectionTerm { epoch, token, leader, .. } = state.term.unwrap_or_default();
         let request = TransferRequest {
@@ -162,7 +168,7 @@ fn abort_message(reason: Reason, to: &str, candidates: &[Candidate]) -> String {
             .to_owned(),
         Reason::NoLoss => "the election does not wait for its quorum now; see `tenure why`".to_owned(),
         Reason::Busy => "another transfer is in progress".to_owned(),
-        Reason::NoLeader => "the election has no leader".to_owned(),
+        Reason::NoLeader => "the election has no leader; see `tenure why`".to_owned(),
         Reason::None => "the transfer was aborted".to_owned(),
     }
 }
