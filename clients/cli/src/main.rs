@@ -221,7 +221,7 @@ enum InternalCommand {
 
 /// Returns the definitions of all public subcommands and flags.
 fn command() -> Command {
-    let command = arguments::reflow_help(Tenure::command());
+    let command = arguments::reflow_help(Tenure::command()).mut_subcommands(help::shorten);
     help::group_subcommands(arguments::pin_usage(command, "tenure"))
 }
 

@@ -1,6 +1,9 @@
-//! The layout of `tenure --help`. clap cannot group subcommands, so this module renders their list.
+//! The layout of the help. clap cannot group subcommands, so this module renders their list.
 
-use clap::Command;
+use clap::builder::{Resettable, StyledStr};
+use clap::{Arg, Args, Command};
+
+use crate::connection::Endpoints;
 
 /// Each heading with its subcommands, in display order.
 const GROUPS: &[(&str, &[&str])] = &[
@@ -19,6 +22,25 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Other", &["completion", "help"]),
 ];
 
+/// Options that few need, and that `-h` therefore leaves out.
+const DETAILS: &[&str] = &[
+    "check_cacert",
+    "check_failures",
+    "check_header",
+    "check_insecure",
+    "check_timeout",
+    "hide_arguments",
+    "keep_background",
+    "no_reload",
+    "overdue_after",
+    "stop_timeout",
+    "takeover",
+    "weight",
+    "zone",
+];
+/// Number of examples that `-h` shows.
+const SHORT_EXAMPLES: usize = 3;
+
 /// Description of the `help` subcommand, which clap adds only when it parses the arguments.
 const HELP_ABOUT: &str = "Print this message or the help of a subcommand";
 
@@ -32,6 +54,34 @@ pub fn group_subcommands(command: Command) -> Command {
         render_groups(&command)
     );
     command.help_template(template)
+}
+
+/// Gives the connection's options a heading, and reduces `-h` to the common options and the first examples.
+pub fn shorten(mut command: Command) -> Command {
+    let connection = Endpoints::augment_args(Command::default());
+    let ids = || connection.get_arguments().map(Arg::get_id);
+    if ids().all(|id| command.get_arguments().any(|argument| argument.get_id() == id)) {
+        for id in ids() {
+            command = command
+                .mut_arg(id, |option| option.help_heading("Connection").hide_short_help(id != "endpoints"));
+        }
+    }
+    command = command.mut_args(|option| {
+        if DETAILS.contains(&option.get_id().as_str()) { option.hide_short_help(true) } else { option }
+    });
+
+    if let Some(text) = command.get_after_help().map(ToString::to_string) {
+        let short = text.find("Examples:\n").map(|start| {
+            let examples = &text[start..];
+            let end = examples
+                .match_indices("\n  tenure ")
+                .nth(SHORT_EXAMPLES)
+                .map_or(examples.len(), |(end, _)| end);
+            StyledStr::from(examples[..end].to_owned())
+        });
+        command = command.after_help(Resettable::from(short)).after_long_help(text);
+    }
+    command.mut_subcommands(shorten)
 }
 
 /// Renders the subcommands under their group headings. Scripts parse this list, so it keeps clap's
@@ -97,6 +147,42 @@ mod tests {
         }
         assert!(block.lines().all(|line| line.len() <= 80), "clap does not wrap this block:\n{block}");
         assert!(help.contains("-h, --help") && help.contains("--dial-timeout <SECONDS>"), "{help}");
+    }
+
+    fn with_descendants(command: &Command) -> Vec<Command> {
+        command.get_subcommands().flat_map(with_descendants).chain([command.clone()]).collect()
+    }
+
+    #[test]
+    fn short_help_leaves_details_to_the_long_one() {
+        for mut command in with_descendants(&crate::command()) {
+            if command.has_subcommands() {
+                continue;
+            }
+            let short = command.render_help().to_string();
+            let long = command.render_long_help().to_string();
+
+            assert!(short.lines().count() <= 55 && !short.contains("Exit codes"), "{short}");
+            assert!(!short.contains("--ordered-endpoints"), "{short}");
+            let connection = long.split_once("\nConnection:\n").unwrap_or_default().1;
+            assert_eq!(
+                long.contains("--ordered-endpoints"),
+                connection.contains("--ordered-endpoints"),
+                "{long}"
+            );
+        }
+    }
+
+    /// clap would break a longer line without a backslash.
+    #[test]
+    fn examples_fit_into_80_columns() {
+        for command in with_descendants(&crate::command()) {
+            let text = command.get_after_long_help().or(command.get_after_help());
+            let text = text.map(ToString::to_string).unwrap_or_default();
+            for line in text.split_once("Examples:").unwrap_or_default().1.lines() {
+                assert!(line.len() <= 80, "{line}");
+            }
+        }
     }
 
     #[test]

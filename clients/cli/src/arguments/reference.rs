@@ -93,7 +93,7 @@ fn write_section(page: &mut String, command: &Command, parent: &str, globals: &[
         }
     }
 
-    if let Some(after) = command.get_after_help() {
+    if let Some(after) = command.get_after_long_help() {
         write_after_help(page, &after.to_string());
     }
     for subcommand in command.get_subcommands() {
@@ -196,8 +196,18 @@ fn cli_reference_is_up_to_date() {
 #[test]
 fn documented_commands_parse() {
     let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let directories =
-        ["", "docs", "docs/guides", "docs/operations", "docs/reference", "docs/internals", "examples/patroni", "examples/deploy", "grafana", "bench"];
+    let directories = [
+        "",
+        "docs",
+        "docs/guides",
+        "docs/operations",
+        "docs/reference",
+        "docs/internals",
+        "examples/patroni",
+        "examples/deploy",
+        "grafana",
+        "bench",
+    ];
     let entries = directories.iter().flat_map(|directory| std::fs::read_dir(root.join(directory)).unwrap());
     let pages = entries
         .map(|entry| entry.unwrap().path())

@@ -50,10 +50,14 @@ the request; 124 --timeout expired; 126 the command is not executable; 127 it wa
 75, 77, 126 and 127 the command was not run.
 
 Examples:
-  tenure elect db/main --value 10.0.0.1:5432 --check tcp --kill-mode mixed -- ./serve.sh
-  tenure elect db/main --id n1 --rank-command ./replayed-position.sh --label zone=eu-1 -- ./serve.sh
-  tenure elect worker --kill-mode mixed --stop-timeout 20s --ttl 60s -- celery -A tasks worker
-  while sleep 1; do tenure elect db/main --id $(hostname) --priority 5 -- ./serve.sh; done";
+  tenure elect db/main --value 10.0.0.1:5432 --check tcp \\
+      --kill-mode mixed -- ./serve.sh
+  tenure elect db/main --id n1 --rank-command ./replayed-position.sh \\
+      --label zone=eu-1 -- ./serve.sh
+  tenure elect worker --kill-mode mixed --stop-timeout 20s --ttl 60s \\
+      -- celery -A tasks worker
+  while sleep 1; do tenure elect db/main --id $(hostname) --priority 5 \\
+      -- ./serve.sh; done";
 
 /// Longest delay that noting a stopped command adds during an outage.
 const NOTE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -33,7 +33,7 @@ Examples:
   tenure policy election db/main
   tenure policy election db/main --replicas n1,n2,n3
   tenure policy election worker --settle 5s --preemption graceful
-  tenure policy election db/main --required-label zone=eu-1    # for `tenure elect --label zone=eu-1`";
+  tenure policy election db/main --required-label zone=eu-1";
 
 const SERVICE: &str = "\
 Without flags, prints the current policy. `tenure project` sets the keys under which other systems find the instances.

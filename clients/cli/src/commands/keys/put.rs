@@ -15,7 +15,8 @@ const EXAMPLES: &str = "\
 Examples:
   tenure put config/colour blue
   tenure put config/logo - < logo.png
-  tenure lock jobs/nightly -- sh -c 'tenure put jobs/nightly/step 7 --guard \"$TENURE_GUARD\"'";
+  tenure lock jobs/nightly -- \\
+      sh -c 'tenure put jobs/nightly/step 7 --guard \"$TENURE_GUARD\"'";
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]

@@ -54,7 +54,8 @@ template cannot be rendered or fails --check, its file is left unchanged. Every 
 retried, including CMD.
 
 Examples:
-  tenure render nginx.conf.tpl=/etc/nginx/nginx.conf --check 'nginx -t -c' -- nginx -s reload
+  tenure render nginx.conf.tpl=/etc/nginx/nginx.conf --check 'nginx -t -c' \\
+      -- nginx -s reload
   tenure render --once app.tpl=app.ini
   tenure render --dry-run app.tpl=app.ini";
 

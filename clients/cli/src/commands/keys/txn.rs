@@ -34,8 +34,10 @@ Exits with 0 if all conditions hold, and with 1 otherwise.
 
 Examples:
   tenure txn --when 'absent(leader)' --then 'put leader me' --else 'get leader'
-  tenure txn --when 'value(state)=ready' --then 'put state done' --then 'del jobs/...'
-  tenure txn --then 'put config {\"colour\": \"blue\"}' --then 'put \"a key\" \"a value\"'";
+  tenure txn --when 'value(state)=ready' --then 'put state done' \\
+      --then 'del jobs/...'
+  tenure txn --then 'put config {\"colour\": \"blue\"}' \\
+      --then 'put \"a key\" \"a value\"'";
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]

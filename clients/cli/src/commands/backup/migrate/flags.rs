@@ -36,7 +36,8 @@ Examples:
   tenure migrate --from 10.0.0.9:2379 --to 127.0.0.1:2379
   tenure migrate --from 10.0.0.9:2379 --prefix config/ --once
   tenure migrate --from-snapshot backup.db
-  tenure migrate --from 127.0.0.1:2379 --to 10.0.0.9:2379 --again --until-caught-up    # roll back";
+  tenure migrate --from 127.0.0.1:2379 --to 10.0.0.9:2379 \\
+      --again --until-caught-up    # roll back";
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]

@@ -20,9 +20,8 @@ use crate::failure::Failure;
 use crate::output::{self, progress, warn};
 
 const EXAMPLES: &str = "\
-1. Stop all members, and move their data directories aside.
-2. Run this command on one host.
-3. Start that member, then the others, with their usual flags.
+Stop all members, and move their data directories aside. Run this command on one host. Then start
+that member, and after it the others, with their usual flags.
 
 The result is a new cluster with new IDs. It serves once former holders have had time to stop, after
 at least 60 s. Their leases end, with their keys; alarms are not restored. To repair one member of a
@@ -36,8 +35,8 @@ As with etcd, you can also restore the same file on every member, with the same 
 Examples:
   tenure snapshot restore backup.db --data-dir /var/lib/tenure/data
   tenure snapshot restore backup.db --name a --data-dir /var/lib/tenure/data \\
-      --initial-cluster a=http://10.0.1.1:2380,b=http://10.0.1.2:2380,c=http://10.0.1.3:2380 \\
-      --initial-advertise-peer-urls http://10.0.1.1:2380";
+      --initial-cluster a=http://a:2380,b=http://b:2380,c=http://c:2380 \\
+      --initial-advertise-peer-urls http://a:2380";
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]

@@ -36,7 +36,8 @@ survives. The directory is not modified. The backup has all writes in this membe
 
 Examples:
   tenure snapshot save backup.db
-  tenure snapshot save /backup/$(date +%F).db --endpoints 10.0.0.1:2379,10.0.0.2:2379
+  tenure snapshot save /backup/$(date +%F).db \\
+      --endpoints 10.0.0.1:2379,10.0.0.2:2379
   tenure snapshot save /backup --keep 48
   tenure snapshot save - | gzip > backup.db.gz
   tenure snapshot save backup.db --data-dir /var/lib/tenure/data";

@@ -24,9 +24,11 @@ or replace a host, rerun the command with all current members; it updates their 
 a CA of your own, put it into .next-ca.crt and .next-ca.key before --rotate-ca trust.
 
 Examples:
-  tenure secure --hosts 10.0.0.1,10.0.0.2,10.0.0.3 --bundle --backup-to s3:backups --rclone-config rclone.conf
+  tenure secure --hosts 10.0.0.1,10.0.0.2,10.0.0.3 --bundle \\
+      --backup-to s3:backups --rclone-config rclone.conf
   tenure secure --hosts 10.0.0.1,10.0.0.2,10.0.0.3
-  tenure secure --hosts a=db1.example:2379,b=db2.example:2379,c=db3.example:2379 --users patroni,deploy
+  tenure secure --users patroni,deploy \\
+      --hosts a=db1.example:2379,b=db2.example:2379,c=db3.example:2379
   tenure secure --users backup
   tenure secure                     # renew what is due
   tenure secure --rotate-ca trust";
