@@ -66,7 +66,6 @@ CASES = [
     (f"fullnameOverride=own,{BACKUP},{USER}", True, "!fresh-"),
     ("fullnameOverride=own,init=true,podMonitor.enabled=true", True, "!name: fresh"),
     ("fullnameOverride=Own", False, "fullnameOverride"),
-    (f"fullnameOverride={'a' * 52},{BACKUP}", True, f"name: {'a' * 45}-backup"),
     ("createCertificates=true", False, "cannot keep its CA under `helm template`"),
     (USER, True, r"--users={\"app\":[\"lock jobs/\",\"keys /a --read\"]}"),
     (f"{USER},members=4", True, "--member=fresh-3=https://fresh-3.fresh-members.default.svc:2380"),
@@ -89,6 +88,13 @@ CASES = [
     (f"{RESTORE},backup.claim=", False, "backup.claim must name"),
     (f"{RESTORE},clusterState=new", False, "a restore needs clusterState=wait"),
 ]
+# Names of releases, with a text of the output or the error.
+RELEASES = [
+    ("1st", "must start with a letter"),
+    ("my.release", "must start with a letter"),
+    ("a" * 53, "at most 52"),
+    ("a" * 52, f"name: {'a' * 45}-backup"),
+]
 
 
 def main(helm: str, chart: str) -> None:
@@ -106,10 +112,11 @@ def main(helm: str, chart: str) -> None:
         if (result.returncode == 0) != is_accepted or not is_as_expected:
             sys.exit(f"with {values}: expected {text!r}, got\n{output}")
 
-    for release in ("1st", "my.release", "a" * 53):
-        result = subprocess.run([helm, "template", release, chart], capture_output=True, text=True, check=False)
-        if "must start with a letter" not in result.stderr:
-            sys.exit(f"the release name {release} was not refused: {result.stderr}")
+    for release, text in RELEASES:
+        command = [helm, "template", release, chart, "--set", BACKUP]
+        result = subprocess.run(command, capture_output=True, text=True, check=False)
+        if text not in result.stdout + result.stderr:
+            sys.exit(f"for the release {release}: expected {text!r}, got\n{result.stdout}{result.stderr}")
 
 
 if __name__ == "__main__":
