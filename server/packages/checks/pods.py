@@ -288,6 +288,11 @@ def check_values(arguments: argparse.Namespace) -> None:
             shell.run("change members=4")
             shell.wait_for_members(4)
 
+            step("three members again, without removing the fourth first")
+            shell.run("change members=3")
+            assert "tenure-3" not in shell.run("admin member ls")
+            shell.wait_for_members(3)
+
             step("a removed user, one that was made by hand, and refused upgrades")
             shell.run("change users.gone=false")
             assert shell.run("admin user ls").split()[-3:] == ["app", "mine", "root"]

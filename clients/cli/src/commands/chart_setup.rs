@@ -29,7 +29,8 @@ pub struct ChartSetup {
     /// All users of the chart with their grants, such as {"app": ["lock jobs/", "keys a --read"]}
     #[arg(long, value_name = "JSON", value_parser = parse_users)]
     users: Permissions,
-    /// The chart's last member, which is added unless the cluster has one with this name or peer URL
+    /// The chart's last member, which is added unless the cluster has one with this name or peer URL;
+    /// those with higher numbers are removed
     #[arg(long, value_name = "NAME=URL", value_parser = parse_member)]
     member: Option<(String, String)>,
     #[command(flatten)]
@@ -64,13 +65,13 @@ impl ChartSetup {
         if let Some((name, url)) = &self.member {
             let members = client.members().list().await?;
             let is_surplus = |peer_url: &String| is_later_pod(name, url, peer_url);
-            if let Some(surplus) = members.iter().find(|member| member.peer_urls.iter().any(is_surplus)) {
-                return Err(Failure::failed(format!(
-                    "the chart runs no pod for the member at {}, so the cluster may not survive another failure or \
-                     an upgrade; run `tenure member remove {:x}`, or raise the value members",
-                    surplus.peer_urls.join(","),
-                    surplus.id
-                )));
+            // A member whose pod is gone counts as a failure, so the next upgrade could cost the quorum.
+            for surplus in members.iter().filter(|member| member.peer_urls.iter().any(is_surplus)) {
+                client.members().remove(surplus.id).await?;
+                print_line(&format!(
+                    "removed the member at {}; delete its claim",
+                    surplus.peer_urls.join(",")
+                ))?;
             }
 
             if !members.iter().any(|member| member.name == *name || member.peer_urls.contains(url)) {

@@ -84,16 +84,19 @@ fn member_is_added_once() {
 }
 
 #[test]
-fn member_beyond_the_last_pod_fails_the_setup() {
-    let member = Single::start(&[]);
-    let port = crate::fixture::free_ports(1);
-    let setup_of = |number: u8| {
-        run(&member, &format!("{} --member db-{number}=http://db-{number}.localhost:{port}", setup("{}")))
-    };
-    assert!(setup_of(1).0);
+fn only_members_beyond_the_last_pod_are_removed() {
+    let member = Single::start(&["--max-learners=3"]);
+    for host in ["db-0.own", "db-1.own", "db-1.other"] {
+        member.ok(&format!("member add any --learner --peer-urls http://{host}.localhost:1"));
+    }
 
+    let (is_success, text) =
+        run(&member, &format!("{} --member db-0=http://db-0.own.localhost:1", setup("{}")));
     let listed = member.ok("member ls");
-    let (is_success, text) = setup_of(0);
-    assert!(!is_success && text.contains("no pod for the member at http://db-1.localhost"), "{text}");
-    assert_eq!(member.ok("member ls"), listed);
+    assert!(is_success, "{text}");
+    assert_eq!(
+        ["db-0.own", "db-1.own", "db-1.other"].map(|host| listed.contains(host)),
+        [true, false, true],
+        "{listed}"
+    );
 }

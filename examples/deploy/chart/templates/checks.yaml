@@ -3,7 +3,7 @@
 {{- $name := include "tenure.prefix" . }}
 {{- /* Kubernetes accepts a StatefulSet with a longer name, but cannot create its pods. */}}
 {{- if not (regexMatch "^[a-z]([-a-z0-9]{0,50}[a-z0-9])?$" $name) }}
-{{- fail (printf "the name %s must start with a letter, and have at most 52 letters, digits and hyphens: choose another for the release, or set fullnameOverride" $name) }}
+{{- fail (printf "the name %s must start with a letter, and have at most 52 letters, digits and hyphens: choose another for the release, or set a short fullnameOverride" $name) }}
 {{- end }}
 
 {{- if not (regexMatch "^[1-9]$" (toString .Values.members)) }}

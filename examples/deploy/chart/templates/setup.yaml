@@ -1,6 +1,6 @@
 {{- /*
-Applies the users, and adds a new member. It is not a hook: with --wait, Helm would run that only once
-the new member and a parent chart's application are ready, and both wait for this Job.
+Applies the users and the members. It is not a hook: with --wait, Helm would run that only once
+a new member and a parent chart's application are ready, and both wait for this Job.
 */ -}}
 {{- define "tenure.setupPod" -}}
 {{- $name := include "tenure.prefix" . }}
