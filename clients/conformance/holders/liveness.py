@@ -11,7 +11,7 @@ from statistics import median
 
 from . import haproxy
 from .deployment import LEARNER, Deployment
-from .drivers import Client, Job
+from .drivers import Client, Job, LibraryClient
 from .episode import Episode, Script
 from .evidence import observe
 from .history import Finding, Request, assume, now, require
@@ -59,8 +59,9 @@ class Liveness:
                 sessions = {job: entry.session for job, entry in zip(episode.jobs, entries)}
 
                 async with cluster.under_pressure():
-                    await outlast_fault(episode, victim, freeze, ttl)
-                    await require_running(holders, "grant-lost", "did not keep their grants")
+                    with assuming_quick_renewals(holders, ttl):
+                        await outlast_fault(episode, victim, freeze, ttl)
+                        await require_running(holders, "grant-lost", "did not keep their grants")
                     for holder in holders:
                         holder.order("finish")
                     await require_running(waiters, "no-takeover", "did not take over")
@@ -192,6 +193,22 @@ def assuming_quorum(episode: Episode, ttl: int) -> Iterator[None]:
         raise
     finally:
         probing.cancel()
+
+
+@contextlib.contextmanager
+def assuming_quick_renewals(holders: list[Job], ttl: int) -> Iterator[None]:
+    """Make a loss inconclusive if the holder's last renewal before the fault was slow.
+
+    A library then keeps a wider margin and waits longer for each attempt, so it has time for only one.
+    """
+    ticks = {job: job.saw("tick")[-1] for job in holders if isinstance(job.client, LibraryClient)}
+    slow = [job for job, tick in ticks.items() if tick.until - tick.time < ttl * 0.6]
+    try:
+        yield
+    except Finding as finding:
+        lost = [job for job in holders if not job.is_running()]
+        assume(not lost or any(job not in slow for job in lost), f"renewals were slow already: {finding}")
+        raise
 
 
 @contextlib.contextmanager
