@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
 """Writes NOTICES.txt: the licences of everything that the binaries contain, according to Cargo.lock.
 
-Run it on Debian after a change of the dependencies. It needs `cargo install cargo-about --features cli`.
+Run it on Debian after a change of the dependencies. It needs `cargo install cargo-about --features cli`,
+which takes several minutes to scan the sources of AWS-LC.
 """
 
 from __future__ import annotations
@@ -62,6 +63,14 @@ def crates_by_licence_text() -> dict[str, set[str]]:
     return crates
 
 
+def aws_lc_notice() -> str:
+    """Returns AWS-LC's own file, in which cargo-about recognises neither the licences nor their holders."""
+    command = ["cargo", "metadata", "--locked", "--format-version=1"]
+    packages = json.loads(subprocess.check_output(command, cwd=ROOT))["packages"]
+    manifest = next(package["manifest_path"] for package in packages if package["name"] == "aws-lc-sys")
+    return Path(manifest).with_name("LICENSE").read_text()
+
+
 def main() -> None:
     if sys.argv[1:]:
         sys.exit(__doc__)
@@ -71,7 +80,8 @@ def main() -> None:
     listed = (
         "".join(f"- {crate}\n" for crate in sorted(names)) + f"\n{text}\n" for text, names in crates.items()
     )
-    sections = [HEAD, *sorted(listed), RUNTIME, *(Path(name).read_text() for name in GLIBC_FILES)]
+    sections = [HEAD, *sorted(listed), aws_lc_notice(), RUNTIME]
+    sections += [Path(name).read_text() for name in GLIBC_FILES]
     (ROOT / "server/packages/NOTICES.txt").write_text(f"\n{'=' * 100}\n\n".join(sections))
 
 
