@@ -60,7 +60,7 @@ const REMEDIES: [(&str, &str); 11] = [
     (
         "etcdserver: permission denied",
         "`tenure whoami` shows this user's permissions, and root adds one with `tenure grant USER KIND NAME`; \
-         another user's lease or session is always denied",
+         a lease or session may also belong to another user",
     ),
     ("has no capacity", "pass --capacity, or set it with `tenure policy lock NAME --capacity N`"),
     ("etcdserver: user name is empty", "authentication is enabled: pass --user, or --cert and --key"),

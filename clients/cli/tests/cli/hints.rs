@@ -31,10 +31,9 @@ fn mistaken_arguments_get_their_own_tip() {
 fn refusals_name_their_remedy() {
     let member = Single::start(&[]);
 
-    for (line, code, remedy) in [
-        ("sem s -- true", 77, "pass --capacity"),
-        ("transfer db/other --to n1", 1, "no election named db/other"),
-    ] {
+    for (line, code, remedy) in
+        [("sem s -- true", 77, "pass --capacity"), ("transfer db/other --to n1", 1, "db/other is unknown")]
+    {
         let (actual, stderr) = member.err(line);
         assert!(actual == code && stderr.contains(remedy), "{line}: {actual} {stderr}");
     }

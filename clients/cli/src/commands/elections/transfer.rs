@@ -70,8 +70,10 @@ impl Transfer {
         // current leader's fencing token.
         let state = queries::inspect_election(&client, &self.name).await?;
         if state.term.is_none() && state.candidates.is_empty() {
-            let text =
-                format!("no election named {}; `tenure ls elections` lists the names in use", self.name);
+            let text = format!(
+                "the election {} is unknown or has never had a candidate; see `tenure ls elections`",
+                self.name
+            );
             return Err(Failure::failed(text));
         }
 
