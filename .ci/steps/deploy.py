@@ -9,6 +9,7 @@ import kubernetes.client
 import yaml
 
 KINDS = {
+    ("v1", "ConfigMap"): "V1ConfigMap",
     ("v1", "Service"): "V1Service",
     ("apps/v1", "StatefulSet"): "V1StatefulSet",
     ("v1", "PersistentVolumeClaim"): "V1PersistentVolumeClaim",
@@ -62,6 +63,8 @@ def check_agreement(objects):
         if template["spec"].get("enableServiceLinks", True):
             faults.append("the server would read the variables of services as settings")
         for other in objects:
+            if other["kind"] == "ConfigMap":
+                continue
             if other["kind"] in ("Job", "CronJob"):
                 check_job(other, services)
                 continue

@@ -276,6 +276,8 @@ def check_values(arguments: argparse.Namespace) -> None:
         shell.run('helm get notes tenure | grep "^etcd\'s clients .* https://tenure.$NS.svc:2379"')
         shell.run(page("admin.yaml"))
         shell.run("admin user add mine --no-password; admin grant mine lock mine")
+        jobs = "kubectl get jobs -l app.kubernetes.io/name=tenure-setup"
+        first_job = shell.run(f"{jobs} -o jsonpath='{{.items[0].spec.template.spec}}'")
         shell.run("change 'users.app={election app,lock jobs/},users.gone={lock a}'")
 
         with holding_locks(shell):
@@ -287,6 +289,12 @@ def check_values(arguments: argparse.Namespace) -> None:
             step("a fourth member")
             shell.run("change members=4")
             shell.wait_for_members(4)
+
+            step("the Job of an earlier revision starts late")
+            late = f'{{"apiVersion": "v1", "kind": "Pod", "metadata": {{"name": "late"}}, "spec": {first_job}}}'
+            shell.run(f"kubectl create -f - << 'END'\n{late}\nEND")
+            shell.run("kubectl wait --for=jsonpath='{.status.phase}'=Succeeded --timeout=2m pod/late")
+            assert shell.run("kubectl logs late").strip() == "the cluster matches the chart's values"
 
             step("three members again, without removing the fourth first")
             shell.run("change members=3")
