@@ -36,7 +36,7 @@ use url::Url;
 
 use super::body::{self, Unread};
 use super::routes::Routes;
-use super::{Shared, json, stored, text_response, typed_response};
+use super::{Shared, call, json, stored, text_response, typed_response};
 use crate::config::Console;
 use crate::runtime::bulk;
 pub use monitor::Monitor;
@@ -132,7 +132,7 @@ pub async fn handle(shared: &Shared, request: Request<Body>) -> Response<Body> {
     match (name, &head.method) {
         ("decode", &Method::POST) => json_response(decode(shared, &head, body).await),
         ("times", &Method::POST) => json_response(times(shared, &head, body).await),
-        ("logout", &Method::POST) => match shared.api.logout(&head.headers).await {
+        ("logout", &Method::POST) => match shared.api.logout(&call::metadata(&head)).await {
             Ok(()) => json_response(Ok("{}".to_owned())),
             Err(status) => text_response(StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", status.message())),
         },

@@ -189,14 +189,19 @@ fn logout_revokes_only_its_token_on_every_member() {
     assert!(ports.iter().all(|port| put(*port, &ended).0.contains(" 200 ")));
     let other = login();
 
+    // Behind a proxy, the console sends its token as metadata.
+    let proxied = login().replace("Authorization", "Grpc-Metadata-Token");
+    assert!(put(ports[0], &proxied).0.contains(" 200 "));
+
     // The second logout has nothing left to do.
-    for _ in 0..2 {
-        assert!(send(ports[0], "POST", "/ui/logout", &ended, "").0.contains(" 200 "));
+    for token in [&ended, &ended, &proxied] {
+        assert!(send(ports[0], "POST", "/ui/logout", token, "").0.contains(" 200 "));
     }
 
     for port in ports {
         // This write returns after the member has applied the revocation.
         assert!(put(port, &other).0.contains(" 200 "));
         assert!(put(port, &ended).1.contains("invalid auth token"));
+        assert!(put(port, &proxied).1.contains("invalid auth token"));
     }
 }
