@@ -170,6 +170,17 @@ fn unscheduled_run_after_a_failure_warns_that_it_takes_a_new_slot() {
 }
 
 #[test]
+fn skipping_a_failed_run_names_the_flag_that_repeats_it() {
+    let member = Single::start(&[]);
+    for (job, command, has_hint) in [("good", "true", false), ("bad", "false", true)] {
+        let line = format!("lock {job} --slot 100 -- {command}");
+        member.run(&line);
+        let text = printed(&member.run(&line));
+        assert!(text.contains("skipping slot") && text.contains("--rerun") == has_hint, "{text}");
+    }
+}
+
+#[test]
 fn run_at_a_terminal_takes_no_new_slot_after_a_failure() {
     let member = Single::start(&[]);
     let at_terminal = |flags: &str| {

@@ -212,8 +212,10 @@ impl OnceArgs {
         } else {
             format!("the later slot {}", jobs::format_slot(run.slot))
         };
+        let remedy =
+            if run.state == RunState::Failed || is_interrupted { "; --rerun repeats it" } else { "" };
         warn(&format!(
-            "skipping slot {} of {name}: {started_slot} was started on {} at {} ({})",
+            "skipping slot {} of {name}: {started_slot} was started on {} at {} ({}){remedy}",
             jobs::format_slot(slot),
             jobs::process(&record),
             duration::format_utc(run.started_unix_ms),
