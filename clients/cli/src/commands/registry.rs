@@ -7,6 +7,7 @@ pub mod health_check;
 mod instance;
 pub mod maintenance;
 pub mod project;
+mod published;
 pub mod register;
 mod selection;
 mod text_file;

@@ -170,6 +170,7 @@ fn register_flags_set_instance_fields_and_are_validated() {
 
     registry.fails("register web --port 80 --ttl 1s", 75, "--takeover");
     registry.fails("register web --host 127.0.0.1:80 --port 80", 2, "without a scheme or a port");
+    registry.fails("register web --dry-run --port 18080:8080", 2, "the port that clients use");
     registry.fails("register web --port 80 --port 81", 2, "needs a unique name");
     registry.fails("register web --port 80 --check tcp --check-header 'A: b'", 2, "only an HTTP");
     let stderr =

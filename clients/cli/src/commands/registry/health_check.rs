@@ -5,7 +5,6 @@
 //! certificate that is passed as `--check-cacert` is accepted even after its expiry.
 
 use std::io;
-use std::net::{IpAddr, UdpSocket};
 use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -18,13 +17,13 @@ use clap::Args;
 use parking_lot::Mutex;
 use rustix::process::Pid;
 use tenure_client::{CheckResult, CheckTimes, Instance, whole_seconds};
-use tenure_health::{Verdict, format_authority, strip_brackets};
+use tenure_health::Verdict;
 use tenure_proto::tenure::v1::{Endpoint, Health, HealthCheck};
 use tenure_recipes::registry::validate_check;
 use tokio::io::AsyncReadExt;
-use tokio::net::TcpStream;
 use tokio::net::unix::pipe;
 
+use super::published::Published;
 use super::text_file;
 use crate::child::descendants::ProcessGroupGuard;
 use crate::duration;
@@ -40,8 +39,6 @@ const EXIT_MARKER: &str = "<tenure-exit>";
 /// differ each time, for example by a timestamp.
 const LOG_BURST: u32 = 5;
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// Time limit for a connection within this machine. Two of them fit into the margin of a check's timeout.
-const OWN_ADDRESS_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// Health check flags of `tenure register` and `tenure elect`.
 #[derive(Args)]
@@ -239,7 +236,8 @@ impl LocalCheck {
 
     pub fn logged(self, name: String, endpoints: Vec<Endpoint>) -> Arc<LoggedCheck> {
         let logged = Mutex::new(LoggedVerdict { verdict: Verdict::PASSING, at: Instant::now(), count: 0 });
-        Arc::new(LoggedCheck { check: self, name, endpoints, logged, is_passing: AtomicBool::new(false) })
+        let published = Published::new(endpoints, &self.host, matches!(self.check, Check::Probe(_)));
+        Arc::new(LoggedCheck { check: self, name, published, logged, is_passing: AtomicBool::new(false) })
     }
 
     async fn run(&self) -> Verdict {
@@ -262,7 +260,7 @@ pub struct LoggedCheck {
     check: LocalCheck,
     /// The instance's name in log lines.
     name: String,
-    endpoints: Vec<Endpoint>,
+    published: Published,
     logged: Mutex<LoggedVerdict>,
     is_passing: AtomicBool,
 }
@@ -312,52 +310,22 @@ impl LoggedCheck {
         CheckResult { health: verdict.health, note: verdict.reason }
     }
 
-    /// Runs the check. It does not start to pass while the instance's first address is certainly closed.
+    /// Runs the check, which fails while the instance's first address is certainly closed.
     pub async fn verdict(&self) -> Verdict {
         let verdict = self.check.run().await;
-        if verdict.health == Health::Critical || self.is_passing.load(Ordering::Relaxed) {
+        let keeps_passing = verdict.health == Health::Passing && self.is_passing.load(Ordering::Relaxed);
+        // Servers log connections without a request, so an open address is not tried at every check.
+        if verdict.health == Health::Critical || (keeps_passing && self.published.was_open()) {
             return verdict;
         }
-
-        // Only an address of this machine can be bound.
-        let is_own = |endpoint: &&Endpoint| {
-            strip_brackets(&endpoint.host).parse::<IpAddr>().is_ok_and(|ip| UdpSocket::bind((ip, 0)).is_ok())
-        };
-        let Some(endpoint) = self.endpoints.first().filter(is_own) else { return verdict };
-        match self.find_closed(endpoint, OWN_ADDRESS_TIMEOUT).await {
-            Some((io::ErrorKind::ConnectionRefused, text)) => Verdict::critical(text),
-            _ => verdict,
-        }
+        self.published.find_refusal().await.map_or(verdict, Verdict::critical)
     }
 
-    /// Warns of other ports that are open on the check's host but not on the published one. The health
-    /// stays as it is, because a machine cannot always reach the address that its clients use.
+    /// The health stays as it is, because a machine cannot always reach the address that its clients use.
     async fn warn_of_closed_endpoints(self: Arc<Self>) {
-        for endpoint in &self.endpoints {
-            if let Some((_, text)) = self.find_closed(endpoint, self.check.times.timeout).await {
-                warn(&format!("{}: {text}", self.name));
-            }
+        for text in self.published.list_closed(self.check.times.timeout).await {
+            warn(&format!("{}: {text}", self.name));
         }
-    }
-
-    /// Returns the error and its description if a port is open only on the check's host.
-    async fn find_closed(&self, endpoint: &Endpoint, timeout: Duration) -> Option<(io::ErrorKind, String)> {
-        let checked = strip_brackets(&self.check.host);
-        let connect = async |host: &str| {
-            tokio::time::timeout(timeout, TcpStream::connect(format_authority(host, endpoint.port))).await?
-        };
-        if endpoint.host == checked {
-            return None;
-        }
-
-        let error = connect(&endpoint.host).await.err()?;
-        connect(checked).await.ok()?;
-        let published = format_authority(&endpoint.host, endpoint.port);
-        let text = format!(
-            "the check passes on {checked}, but the published address {published} accepts no connection: \
-             {error}; make the service listen there, or set --host"
-        );
-        Some((error.kind(), text))
     }
 }
 

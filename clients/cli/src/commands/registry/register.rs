@@ -35,9 +35,10 @@ const REPLACED_GRACE: Duration = Duration::from_secs(10);
 
 const EXAMPLES: &str = "\
 The instance is registered when the command starts. On SIGTERM it is deregistered first, and the
-command receives the signal after --shutdown-delay; a later signal kills the command. If the
-registry is unreachable, the command keeps running and is registered again later. If another process
-takes over the ID, the command receives SIGTERM.
+command receives the signal after --shutdown-delay; a later signal kills the command. Allow for that
+delay in a stop timeout, such as Docker's 10 s. If the registry is unreachable, the command keeps
+running and is registered again later. If another process takes over the ID, the command receives
+SIGTERM.
 
 At the start, an outage, a missing permission or an ID in use is retried for one TTL. With --no-wait,
 the command starts at once, and the registration is retried until it succeeds.

@@ -113,6 +113,43 @@ fn published_address_that_refuses_what_the_check_accepts_gets_no_traffic() {
     registry.wait_for("web", "health", "passing");
 }
 
+/// Registers `web` at 127.0.0.2 with a quick check.
+fn publish(registry: &Registry, port: u16, check: &str) -> Daemon {
+    let list = format!("{{service: web, host: 127.0.0.2, port: {port}, check: '{check}', every: 100ms}}");
+    Daemon::start(registry, &list, "")
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
+fn server_that_listens_on_the_wrong_address_after_its_check_has_passed_gets_no_traffic() {
+    let registry = Registry::start();
+    let checked = TcpListener::bind("127.0.0.1:0").unwrap();
+    // This keeps the port from other tests.
+    let reserved = TcpListener::bind("127.0.0.3:0").unwrap();
+    let port = reserved.local_addr().unwrap().port();
+
+    let daemon = publish(&registry, port, &format!("tcp://{}", checked.local_addr().unwrap()));
+    std::thread::spawn(move || checked.incoming().for_each(drop));
+    registry.wait_for("web", "health", "passing");
+    let _late = TcpListener::bind(("127.0.0.1", port)).unwrap();
+    daemon.wait_for_log("fails: the check passes on 127.0.0.1, but the published address");
+    registry.wait_for("web", "health", "critical");
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
+fn script_that_only_warns_of_a_dead_server_takes_it_out_of_traffic() {
+    let registry = Registry::start();
+    let listener = TcpListener::bind("127.0.0.2:0").unwrap();
+
+    // The script passes once, and then exits with 1.
+    let daemon = publish(&registry, listener.local_addr().unwrap().port(), "exec:mkdir passed");
+    registry.wait_for("web", "health", "warning");
+    drop(listener);
+    daemon.wait_for_log("no longer accepts connections");
+    registry.wait_for("web", "health", "critical");
+}
+
 #[test]
 #[ignore = "needs root and iproute2"]
 fn published_address_follows_that_of_the_machine() {

@@ -80,6 +80,9 @@ struct Port {
 fn parse_port(text: &str) -> Result<Port, String> {
     let (name, address) = text.split_once('=').unwrap_or(("", text));
     let (host, number) = match address.rsplit_once(':') {
+        Some((host, _)) if host.parse::<u16>().is_ok() => {
+            return Err("expected only the port that clients use, such as that of a container's host".into());
+        }
         Some((host, number)) => (Some(parse_host(host)?), number),
         None => (None, address),
     };
