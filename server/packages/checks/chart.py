@@ -29,6 +29,7 @@ CASES = [
     ("init=true", True, "compare-options: IgnoreExtraneous"),
     ("init=true", True, "!helm.sh/hook"),
     (f"init=true,{RESTORE}", False, "cannot be combined with restore.file"),
+    ("flags={}", True, '!- ""'),
     ("flags={--log-outputs=/a: #b}", True, '- "--log-outputs=/a: #b"'),
     ("env[0].name=PRIORITY,env[0].value=high", True, "- name: PRIORITY"),
     ("backup=null,restore=null,history=null,clusterState=null,init=null", True, "cluster-state=wait"),

@@ -354,7 +354,10 @@ def check_upgrade(arguments: argparse.Namespace) -> None:
         set_up_clients(shell)
 
         with holding_locks(shell):
-            shell.run(page('--reuse-values --set-string "tag='))
+            upgrade = page('--reuse-values --set-string "tag=').rstrip()
+            shell.run(f"{upgrade} --set 'flags={{--max-feature-level=9}}'")
+            shell.run("admin doctor --strict | grep -i level; change 'flags={}'")
+            shell.wait("admin doctor --strict")
             shell.run("kubectl get pod tenure-0 -o yaml | grep cluster-state=wait")
             check_maintenance(shell)
         assert shell.run("admin get precious").strip() == "yes"

@@ -152,7 +152,10 @@ spec:
             - --compact-when-full=false
             {{- end }}
             {{- range .Values.flags }}
+            {{- /* `--set flags={}` gives one empty text. */}}
+            {{- if toString . }}
             - {{ quote . }}
+            {{- end }}
             {{- end }}
           env:
             - name: POD_NAME
