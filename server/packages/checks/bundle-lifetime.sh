@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Follows docs/production.md on hosts with systemd: upgrades a bundle of 0.4.0, renews its
-# certificates, rotates its CA and changes a setting. A lock and Patroni's primary must survive all of
-# that. Needs root, and takes a few minutes.
+# Follows docs/production.md on hosts with systemd: upgrades a stopped bundle of 0.4.0. A lock and
+# Patroni's primary must then survive another package, a renewal of the certificates, a rotation of the
+# CA and a changed setting. Needs root, and takes a few minutes.
 #
 #   bundle-lifetime.sh [DEBIAN_PACKAGE [FOLDER]]    by default, that in dist/; FOLDER has 0.4.0's binaries
 set -euo pipefail
@@ -95,7 +95,7 @@ update_hosts() {
 }
 
 upgrade() {
-  on "$1" sh -c 'apt install --yes /mnt/new.deb <&-' > "$home/output" 2>&1 || die "$(< "$home/output")"
+  on "$1" sh -c 'apt install --yes --reinstall /mnt/new.deb <&-' > "$home/output" 2>&1 || die "$(< "$home/output")"
 }
 
 # Replaces a certificate on a host, which `install` must keep until it is removed.
@@ -120,7 +120,7 @@ boot "$home/former.deb" "$admin" 1 2 3
 start_store
 cp "$package" "$home/shared/new.deb"
 
-say "a cluster of 0.4.0, with a lock and a primary"
+say "a cluster of 0.4.0"
 on "$admin" tenure secure --bundle --hosts m1=10.0.0.1,m2=10.0.0.2,m3=10.0.0.3 --days 5 --users patroni,app \
   --backup-to store:tenure --rclone-config /mnt/rclone.conf > /dev/null
 deploy 1 m1 --init
@@ -129,20 +129,28 @@ tenure put colour blue
 for user in app patroni; do tenure user add "$user" --no-password; done
 tenure grant app lock jobs/
 tenure grant patroni keys /service/demo/
+
+say "the upgrade of the stopped members asks nothing, and keeps the settings"
+upgrade "$admin"
+tenure secure
+check_replaced_certificate 1
+for number in 1 2 3; do on "$number" systemctl stop tenured; done
+for number in 1 2 3; do
+  upgrade "$number"
+  cmp "$bundle/m$number/tenured.yml" "$home/$number/root/etc/tenure/tenured.yml"
+  deploy "$number" "m$number"
+done
+tenure endpoint health --cluster
+
+say "a lock and a primary outlast another package on each host"
 give ca.crt {app,patroni}.{crt,key}
 on "$admin" systemd-run --quiet --unit=holder tenure lock jobs/held --endpoints 10.0.0.1,10.0.0.2,10.0.0.3 \
   --cacert /mnt/app/ca.crt --cert /mnt/app/app.crt --key /mnt/app/app.key -- sleep infinity
 start_patroni
 eventually holders
 first_holders="$(holders)"
-
-say "the upgrade asks nothing, and keeps the settings"
-upgrade "$admin"
-tenure secure
-check_replaced_certificate 1
 for number in 1 2 3; do
   upgrade "$number"
-  cmp "$bundle/m$number/tenured.yml" "$home/$number/root/etc/tenure/tenured.yml"
   deploy "$number" "m$number"
   tenure endpoint health --cluster
 done
