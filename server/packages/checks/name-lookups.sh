@@ -68,7 +68,6 @@ tenure() { chroot "$root" /usr/bin/tenure "$@"; }
 start() {
   local name="$1" client="http://127.0.0.1:$2" peer_port=$(($2 + 1)) peer_host="$3"
   shift 3
-  rm -rf "${root:?}/$name"
   : > "$root/$name.log"
   chroot "$root" /usr/bin/tenured --name "$name" --data-dir "/$name" --listen-client-urls "$client" \
     --advertise-client-urls "$client" --listen-peer-urls "http://127.0.0.1:$peer_port" \
@@ -106,6 +105,8 @@ for line in "${hosts_lines[@]}"; do
 
   # Two members find each other by name, while the name of the third does not exist.
   cluster=a=http://in-hosts-file:3001,b=http://in-dns.service.tenure:3011,c=http://missing.service.tenure:3021
+  rm -rf "${root:?}"/{a,b}
+  tenure init --data-dir /a > "$root/init.log" 2>&1 || fail "tenure init exited with code $?"
   start a 3000 in-hosts-file --initial-cluster "$cluster"
   start b 3010 in-dns.service.tenure --initial-cluster "$cluster"
   await a "${pids[2]}"
