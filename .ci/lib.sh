@@ -34,7 +34,8 @@ seed_target() {
 
   rm -rf "$1.new"
   mkdir -p "$1.new/debug"
-  cp "$binaries/../CACHEDIR.TAG" "$1.new"
+  # Cargo writes none if a release has created the folder.
+  if [ -e "$binaries/../CACHEDIR.TAG" ]; then cp "$binaries/../CACHEDIR.TAG" "$1.new"; fi
   (cd "$binaries" && tar --create --format=posix --exclude='*tenure*' .fingerprint build deps/lib* deps/*.d) |
     tar --extract --directory="$1.new/debug"
   mv "$1.new" "$1"
