@@ -291,7 +291,7 @@ def check_values(arguments: argparse.Namespace) -> None:
             shell.wait_for_members(4)
 
             step("the Job of an earlier revision starts late")
-            late = f'{{"apiVersion": "v1", "kind": "Pod", "metadata": {{"name": "late"}}, "spec": {first_job}}}'
+            late = f"apiVersion: v1\nkind: Pod\nmetadata: {{name: late}}\nspec: {first_job}"
             shell.run(f"kubectl create -f - << 'END'\n{late}\nEND")
             shell.run("kubectl wait --for=jsonpath='{.status.phase}'=Succeeded --timeout=2m pod/late")
             assert shell.run("kubectl logs late").strip() == "the cluster matches the chart's values"

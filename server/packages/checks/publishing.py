@@ -44,7 +44,7 @@ def signing_key() -> str:
 def environment(proxy: Proxy) -> dict[str, str]:
     """Return an environment that has none of the user's accounts and settings."""
     (HOME / "npmrc").write_text(f"//registry.npmjs.org/:_authToken={TOKEN}\n")
-    ca_variables = "CARGO_HTTP_CAINFO CURL_CA_BUNDLE NODE_EXTRA_CA_CERTS REQUESTS_CA_BUNDLE SSL_CERT_FILE"
+    ca_variables = "CARGO_HTTP_CAINFO CURL_CA_BUNDLE NPM_CONFIG_CAFILE REQUESTS_CA_BUNDLE SSL_CERT_FILE"
     return {
         **dict.fromkeys(ca_variables.split(), str(proxy.ca)),
         **dict.fromkeys(["CARGO_REGISTRY_TOKEN", "GH_TOKEN", "MAVEN_TOKEN"], TOKEN),
