@@ -31,10 +31,10 @@ mod tokens {
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use aws_lc_rs::hmac;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jwt::Jwt;
-use aws_lc_rs::hmac;
 use serde_json::Value;
 use tenure_fuzz::{scratch_dir, within_memory, write_seeds};
 
