@@ -29,12 +29,10 @@ if [ ! -e "$released/complete" ]; then
   touch "$released/complete"
 fi
 
-jdk="$(.ci/fetch/jdk-21.sh)"
-
 # The linters run inside the compiler, which skips classes that are up to date.
 cd clients/java
 rm -rf ./*/target
 ../conformance/cluster.py run "$server" \
   mvn --batch-mode --no-transfer-progress -Plint -Dreleased="$released" verify "${@:2}"
 
-spring/tests/shutdown/table.py "$TENURE_BIN" "$jdk" "${table[@]}"
+spring/tests/shutdown/table.py "$TENURE_BIN" "${table[@]}"

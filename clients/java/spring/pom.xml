@@ -12,11 +12,11 @@
   <description>Tenure for Spring Boot, ShedLock, Spring Integration and Spring Cloud</description>
 
   <properties>
-    <boot.version>4.2.0</boot.version>
+    <boot.version>4.2.1</boot.version>
     <boot3.version>3.5.16</boot3.version>
-    <cloud.version>5.1.0</cloud.version>
-    <integration.version>7.2.0</integration.version>
-    <shedlock.version>7.10.1</shedlock.version>
+    <cloud.version>5.1.1</cloud.version>
+    <integration.version>7.2.1</integration.version>
+    <shedlock.version>7.12.0</shedlock.version>
     <!-- Spring binds properties by the names of constructor parameters. -->
     <maven.compiler.parameters>true</maven.compiler.parameters>
   </properties>
@@ -56,7 +56,7 @@
     <dependency>
       <groupId>io.micrometer</groupId>
       <artifactId>micrometer-core</artifactId>
-      <version>1.18.0</version>
+      <version>1.18.1</version>
       <optional>true</optional>
     </dependency>
     <dependency>
@@ -69,7 +69,7 @@
     <dependency>
       <groupId>com.fasterxml.jackson.core</groupId>
       <artifactId>jackson-annotations</artifactId>
-      <version>2.21</version>
+      <version>2.23</version>
       <scope>provided</scope>
     </dependency>
     <!-- Boot 3 has the health classes here. -->
@@ -121,13 +121,13 @@
     <dependency>
       <groupId>org.springframework</groupId>
       <artifactId>spring-jdbc</artifactId>
-      <version>7.1.0</version>
+      <version>7.1.1</version>
       <scope>test</scope>
     </dependency>
     <dependency>
       <groupId>com.h2database</groupId>
       <artifactId>h2</artifactId>
-      <version>2.5.252</version>
+      <version>2.6.260</version>
       <scope>test</scope>
     </dependency>
   </dependencies>

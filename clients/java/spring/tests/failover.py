@@ -28,7 +28,7 @@ from launcher import Members, free_ports, url
 JVM_FLAGS = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
 PERIOD_MS = 3000
 #: The versions of Boot, Cloud and ShedLock in the example, and their counterparts for Boot 3.
-BOOT_3 = {"4.2.0": "3.5.16", "5.1.0": "4.3.0", "7.10.1": "6.10.0"}
+BOOT_3 = {"4.2.1": "3.5.16", "5.1.1": "4.3.3", "7.12.0": "6.10.0"}
 
 
 class Run(NamedTuple):

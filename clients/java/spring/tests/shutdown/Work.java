@@ -137,23 +137,21 @@ final class Work {
   /** Accepts an item only once it has the lock, so a refusal loses nothing. */
   private void consume() throws InterruptedException {
     while (true) {
-      lock.run(
-          held -> {
-            accept(1);
-            item();
-          });
+      lock.run(held -> {
+        accept(1);
+        item();
+      });
     }
   }
 
   private void handOver() throws InterruptedException {
     accept(1);
     Held held = lock.acquire();
-    spawn(
-        () -> {
-          try (held) {
-            item();
-          }
-        });
+    spawn(() -> {
+      try (held) {
+        item();
+      }
+    });
   }
 
   private void poll() throws InterruptedException {

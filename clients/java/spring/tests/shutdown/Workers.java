@@ -120,12 +120,11 @@ class Workers implements InitializingBean, ApplicationRunner, DisposableBean {
   /** Takes a message, and only then its lock. Stopping waits for the message in progress. */
   private void startAdapter() {
     Thread receiver =
-        work.spawn(
-            () -> {
-              while (adapter.isRunning()) {
-                work.items(1);
-              }
-            });
+        work.spawn(() -> {
+          while (adapter.isRunning()) {
+            work.items(1);
+          }
+        });
     adapter.afterStop = receiver::join;
   }
 

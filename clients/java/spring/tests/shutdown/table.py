@@ -25,15 +25,12 @@ from launcher import Members  # noqa: E402
 from rows import ROWS, SHORT, THREADS, Row  # noqa: E402
 
 JVM_FLAGS = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
-SERVICE_FLAGS = ["-Xmx128m", "-Djdk.tracePinnedThreads=short"]
 #: Allows for a busy machine, but not for a wasted grace period of 10 s.
 TOLERANCE_S = 5
 CELLS_AT_ONCE = 10
-#: JDK 21 prints this frame if a virtual thread blocks inside one of the library's monitors.
-PINNED = re.compile(r"org\.example\.tenure\..* <== monitors")
 
 
-def build(jdk: Path, jars: list[Path], home: Path) -> str:
+def build(jars: list[Path], home: Path) -> str:
     """Compile the application against this checkout's library, and return its class path."""
     listing = home / "classpath"
     maven = ["mvn", "--batch-mode", "--quiet", "dependency:build-classpath", f"-Dmdep.outputFile={listing}"]
@@ -41,18 +38,16 @@ def build(jdk: Path, jars: list[Path], home: Path) -> str:
 
     classpath = ":".join([listing.read_text(), *map(str, jars)])
     options = [*(f"-J{flag}" for flag in JVM_FLAGS), "-proc:none", "-parameters", "-classpath", classpath]
-    subprocess.run([jdk / "bin/javac", *options, "-d", home / "classes", *HERE.glob("*.java")], check=True)
+    subprocess.run(["javac", *options, "-d", home / "classes", *HERE.glob("*.java")], check=True)
 
     # An archive of classes, which halves the time of a start, needs a class path of jars.
-    subprocess.run([jdk / "bin/jar", "cf", home / "service.jar", "-C", home / "classes", "."], check=True)
+    subprocess.run(["jar", "cf", home / "service.jar", "-C", home / "classes", "."], check=True)
     return f"{home / 'service.jar'}:{classpath}"
 
 
-def measure(
-    cells: list[tuple[Row, str]], jdk: Path, classpath: str, binaries: Path, home: Path
-) -> list[Outcome]:
+def measure(cells: list[tuple[Row, str]], classpath: str, binaries: Path, home: Path) -> list[Outcome]:
     def run(row: Row, threads: str, flag: str) -> Outcome:
-        java = [str(jdk / "bin/java"), *JVM_FLAGS, *SERVICE_FLAGS, flag, "-classpath", classpath]
+        java = ["java", *JVM_FLAGS, "-Xmx128m", flag, "-classpath", classpath]
         cell = Cell(row, threads, members.ports[0], home)
         return cell.run([*java, "org.example.shutdown.Service"], binaries / "tenure")
 
@@ -94,7 +89,6 @@ def report(cells: list[tuple[Row, str]], outcomes: list[Outcome]) -> int:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binaries", type=Path, help="the folder of tenured and tenure")
-    parser.add_argument("jdk", type=Path, help="the folder of a JDK 21 or later")
     parser.add_argument("--short", action="store_true", help="run only a few cells")
     parser.add_argument("--rows", default="", help="run only the rows whose name matches this pattern")
     options = parser.parse_args()
@@ -103,7 +97,7 @@ def main() -> None:
     assert len(jars) == 2, f"expected two jars, got {jars}; run `mvn clean package` in clients/java"
     home = Path(tempfile.mkdtemp(prefix="tenure-shutdown-"))
     print(f"after a failure, the logs stay in {home}", flush=True)
-    classpath = build(options.jdk, jars, home)
+    classpath = build(jars, home)
 
     cells = [(row, threads) for row in ROWS for threads in THREADS]
     cells = [(row, threads) for row, threads in cells if re.search(options.rows, row.name)]
@@ -111,12 +105,10 @@ def main() -> None:
         cells = [(row, threads) for row, threads in cells if (row.name, threads) in SHORT]
     assert cells, "no row matches"
 
-    outcomes = measure(cells, options.jdk, classpath, options.binaries.resolve(), home)
+    outcomes = measure(cells, classpath, options.binaries.resolve(), home)
 
     if failures := report(cells, outcomes):
         sys.exit(f"{failures} of {len(cells)} cells are worse than expected")
-    if pinning := [log.name for log in home.glob("*.log") if PINNED.search(log.read_text())]:
-        sys.exit(f"the library has pinned a virtual thread in {pinning}")
     shutil.rmtree(home)
 
 

@@ -552,13 +552,12 @@ final class Acquisition {
 
   private void deliver(Runnable signal) {
     pendingSignals.incrementAndGet();
-    Threads.start(
-        () -> {
-          try {
-            signal.run();
-          } finally {
-            pendingSignals.decrementAndGet();
-          }
-        });
+    Threads.start(() -> {
+      try {
+        signal.run();
+      } finally {
+        pendingSignals.decrementAndGet();
+      }
+    });
   }
 }

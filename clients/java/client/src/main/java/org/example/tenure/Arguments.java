@@ -2,6 +2,7 @@ package org.example.tenure;
 
 import static java.nio.charset.StandardCharsets.UTF_8;
 
+import com.google.errorprone.annotations.FormatMethod;
 import java.time.Duration;
 import java.util.HashMap;
 import java.util.Locale;
@@ -16,6 +17,7 @@ final class Arguments {
 
   private Arguments() {}
 
+  @FormatMethod
   static void require(boolean condition, String format, Object... values) {
     if (!condition) {
       throw new IllegalArgumentException(String.format(Locale.ROOT, format, values));

@@ -109,13 +109,12 @@ final class Chooser {
 
     CompletableFuture<Member> first = new CompletableFuture<>();
     for (Member other : others) {
-      Threads.start(
-          () -> {
-            Probe probe = probe(other);
-            if (probe.isAccepted() || probe.lacksMethod()) {
-              first.complete(other);
-            }
-          });
+      Threads.start(() -> {
+        Probe probe = probe(other);
+        if (probe.isAccepted() || probe.lacksMethod()) {
+          first.complete(other);
+        }
+      });
     }
 
     if (silence.atMost(Transport.PROBE_SECONDS).awaitDone(first) && !silence.isCancelled()) {

@@ -28,7 +28,7 @@ import org.apache.hc.core5.http.impl.io.DefaultHttpResponseParserFactory;
  *
  * <p>Apache HttpCore writes and parses the messages. Its request executor is not used, because it
  * closes the connection when a write fails, and so loses a TLS alert or the refusal of a large
- * body. The HttpClient of Java 17 cannot connect to a chosen address of a name.
+ * body. The JDK's HttpClient cannot connect to a chosen address of a name.
  */
 final class Connection {
   private static final Http1Config LIMITS =

@@ -113,7 +113,7 @@ final class Json {
 
   Json first(String name) {
     List<Json> list = list(name);
-    return list.isEmpty() ? new Json() : list.get(0);
+    return list.isEmpty() ? new Json() : list.getFirst();
   }
 
   Map<String, String> map(String name) {
@@ -128,23 +128,22 @@ final class Json {
   }
 
   private static JsonElement encode(Object value) {
-    if (value instanceof Json message) {
-      return message.fields;
-    } else if (value instanceof Boolean flag) {
-      return new JsonPrimitive(flag);
-    } else if (value instanceof Number number) {
-      return new JsonPrimitive(number);
-    } else if (value instanceof byte[] bytes) {
-      return new JsonPrimitive(Base64.getEncoder().encodeToString(bytes));
-    } else if (value instanceof List<?> list) {
-      JsonArray array = new JsonArray();
-      list.forEach(element -> array.add(encode(element)));
-      return array;
-    } else if (value instanceof Map<?, ?> map) {
-      JsonObject object = new JsonObject();
-      map.forEach((key, element) -> object.add((String) key, encode(element)));
-      return object;
-    }
-    return new JsonPrimitive((String) value);
+    return switch (value) {
+      case Json message -> message.fields;
+      case Boolean flag -> new JsonPrimitive(flag);
+      case Number number -> new JsonPrimitive(number);
+      case byte[] bytes -> new JsonPrimitive(Base64.getEncoder().encodeToString(bytes));
+      case List<?> list -> {
+        JsonArray array = new JsonArray();
+        list.forEach(element -> array.add(encode(element)));
+        yield array;
+      }
+      case Map<?, ?> map -> {
+        JsonObject object = new JsonObject();
+        map.forEach((key, element) -> object.add((String) key, encode(element)));
+        yield object;
+      }
+      default -> new JsonPrimitive((String) value);
+    };
   }
 }

@@ -56,7 +56,7 @@ public final class Keys {
         return Collections.unmodifiableList(found);
       }
 
-      byte[] last = pairs.get(pairs.size() - 1).bytes("key");
+      byte[] last = pairs.getLast().bytes("key");
       request.with("key", Arrays.copyOf(last, last.length + 1));
       if (!request.has("revision")) {
         request.with("revision", page.object("header").number("revision"));

@@ -108,11 +108,10 @@ public final class LeaderLatch implements AutoCloseable {
     // The listeners of an earlier start may still be running.
     CompletableFuture<Void> previous = ended;
     ended =
-        Threads.run(
-            () -> {
-              Limit.after(Clock.NEVER).awaitDone(previous);
-              run(next);
-            });
+        Threads.run(() -> {
+          Limit.after(Clock.NEVER).awaitDone(previous);
+          run(next);
+        });
   }
 
   /**
@@ -193,11 +192,10 @@ public final class LeaderLatch implements AutoCloseable {
   private void serve(Held held, BooleanSupplier isStopped) {
     // A request to hand over can be cancelled, but an end that has begun is final.
     AtomicBoolean isHandingOver = new AtomicBoolean();
-    held.onReleaseRequested(
-        successor -> {
-          isHandingOver.set(true);
-          news.release();
-        });
+    held.onReleaseRequested(successor -> {
+      isHandingOver.set(true);
+      news.release();
+    });
     held.onLost(reason -> news.release());
 
     Limit life = Limit.until(isStopped).or(isHandingOver::get).or(() -> !held.isValid());

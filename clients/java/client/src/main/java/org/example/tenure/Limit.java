@@ -76,15 +76,14 @@ record Limit(double time, BooleanSupplier cancellation) {
 
   /** Returns whether the future completed, in any way, before the limit. */
   boolean awaitDone(Future<?> future) {
-    return await(
-        (timeout, unit) -> {
-          try {
-            future.get(timeout, unit);
-            return true;
-          } catch (ExecutionException | TimeoutException e) {
-            return future.isDone();
-          }
-        });
+    return await((timeout, unit) -> {
+      try {
+        future.get(timeout, unit);
+        return true;
+      } catch (ExecutionException | TimeoutException e) {
+        return future.isDone();
+      }
+    });
   }
 
   /** Returns whether a condition that nothing signals came true before the limit. */

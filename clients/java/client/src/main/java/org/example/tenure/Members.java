@@ -61,7 +61,7 @@ final class Members {
 
     double now = Clock.now();
     others.sort(Comparator.comparing(other -> now - other.silentAt < SKIP_SILENT_SECONDS));
-    leave(member, others.isEmpty() ? member : others.get(0));
+    leave(member, others.isEmpty() ? member : others.getFirst());
   }
 
   /** Moves on from a silent member, and lets its open attempts know. */
@@ -133,7 +133,7 @@ final class Members {
       throw new Fault(Fault.Kind.ELSEWHERE, false, "cannot resolve " + endpoints);
     }
     if (current == null) {
-      current = all().get(0);
+      current = all().getFirst();
     }
     return current;
   }

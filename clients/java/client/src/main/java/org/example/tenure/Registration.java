@@ -136,7 +136,7 @@ public final class Registration implements AutoCloseable {
 
   /** Takes the instance out of the traffic for good, in the background and through outages. */
   void drain(double graceSeconds) {
-    long seconds = (long) Math.min(Math.max(Math.ceil(graceSeconds), 1), DRAIN_SECONDS_MAX);
+    long seconds = (long) Math.clamp(Math.ceil(graceSeconds), 1, DRAIN_SECONDS_MAX);
     Json wanted = Json.of("deadline_s", seconds).with("reason", "the application is shutting down");
     drain = wanted;
     Threads.start(() -> sendDrain(wanted));

@@ -48,8 +48,7 @@ final class Registry {
     List<String> names = new ArrayList<>();
     Json page;
     do {
-      Json request =
-          Json.of("limit", 1000).with("after", names.isEmpty() ? "" : names.get(names.size() - 1));
+      Json request = Json.of("limit", 1000).with("after", names.isEmpty() ? "" : names.getLast());
       page = cluster.send(new Call("/v1/registry/services", request).stateless());
       page.list("services").forEach(service -> names.add(service.text("name")));
     } while (page.flag("more") && page.has("services"));

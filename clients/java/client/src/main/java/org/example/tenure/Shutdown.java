@@ -37,11 +37,10 @@ final class Shutdown {
     holder.allowance = new Allowance(graceSeconds, isAwaitingThreads);
 
     // A standby that still gets its lock would keep it for good.
-    Threads.start(
-        () -> {
-          waiters.forEach(one -> Limit.until(one::isRunning).await(one.ended::await));
-          stopAfter(graceSeconds, waiters);
-        });
+    Threads.start(() -> {
+      waiters.forEach(one -> Limit.until(one::isRunning).await(one.ended::await));
+      stopAfter(graceSeconds, waiters);
+    });
   }
 
   private void stopAfter(double graceSeconds, List<Acquisition> work) {

@@ -241,9 +241,8 @@ final class SplitCheck {
       List<CompletableFuture<Probe>> probes =
           addresses.stream().map(one -> Threads.supply(() -> sendProbe(one, timeline))).toList();
       Limit.after(Clock.NEVER)
-          .poll(
-              () ->
-                  indexOf(probes, Probe::isReady) >= 0 || probes.stream().allMatch(Future::isDone));
+          .poll(() ->
+              indexOf(probes, Probe::isReady) >= 0 || probes.stream().allMatch(Future::isDone));
 
       int ready = indexOf(probes, Probe::isReady);
       if (ready >= 0) {

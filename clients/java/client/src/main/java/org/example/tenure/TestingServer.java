@@ -179,7 +179,8 @@ public class TestingServer implements AutoCloseable {
       }
     } catch (IOException e) {
       throw new UncheckedIOException(
-          "cannot run " + command.command().get(0) + "; " + ServerBinary.installationAdvice(), e);
+          "cannot run " + command.command().getFirst() + "; " + ServerBinary.installationAdvice(),
+          e);
     }
   }
 

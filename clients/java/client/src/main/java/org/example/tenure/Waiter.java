@@ -28,7 +28,7 @@ final class Waiter {
   /** The later end of all calls, which lets the cluster respond to the last one. */
   private Limit limit;
 
-  private Predicate<Limit> isObsolete = ignored -> false;
+  private Predicate<Limit> isObsolete = _ -> false;
   private @Nullable Campaign campaign;
   private @Nullable RankFunction rankFunction;
   private Election.@Nullable FinalRank finalRank;
@@ -72,10 +72,8 @@ final class Waiter {
 
   Held acquire() throws InterruptedException {
     return tryInterruptibly()
-        .orElseThrow(
-            () ->
-                new BusyException(
-                    claim.subject() + " was not granted within " + waitSeconds + " s"));
+        .orElseThrow(() ->
+            new BusyException(claim.subject() + " was not granted within " + waitSeconds + " s"));
   }
 
   Optional<Held> tryInterruptibly() throws InterruptedException {

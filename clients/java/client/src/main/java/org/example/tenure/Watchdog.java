@@ -73,13 +73,12 @@ final class Watchdog {
           WATCHED.replaceAll((connection, limit) -> postpone(limit, late, now));
         }
 
-        WATCHED.forEach(
-            (connection, limit) -> {
-              boolean isReached = now >= limit.time() || limit.isCancelled();
-              if (isReached && WATCHED.remove(connection, limit)) {
-                connection.close();
-              }
-            });
+        WATCHED.forEach((connection, limit) -> {
+          boolean isReached = now >= limit.time() || limit.isCancelled();
+          if (isReached && WATCHED.remove(connection, limit)) {
+            connection.close();
+          }
+        });
 
         // After a pause, responses may be waiting unread.
         if (late < BLOCKED_SECONDS_MIN) {

@@ -91,12 +91,11 @@ final class ApiTest extends ClientTestBase {
     Thread caller = Thread.currentThread();
     Computation<Future<Boolean>, RuntimeException> work =
         held ->
-            background(
-                () -> {
-                  caller.interrupt();
-                  eventually(() -> !caller.isInterrupted());
-                  return count("holder_count") == 1;
-                });
+            background(() -> {
+              caller.interrupt();
+              eventually(() -> !caller.isInterrupted());
+              return count("holder_count") == 1;
+            });
 
     Future<Boolean> wasHeld = db.lock(name).call(work);
     assertTrue(Thread.interrupted());
@@ -119,9 +118,8 @@ final class ApiTest extends ClientTestBase {
   @Test
   void nestedRunThrowsInsteadOfHanging() throws Exception {
     db.lock(name)
-        .run(
-            held ->
-                assertThrows(IllegalStateException.class, () -> db.lock(name).run(Held::check)));
+        .run(held ->
+            assertThrows(IllegalStateException.class, () -> db.lock(name).run(Held::check)));
   }
 
   @Test
@@ -146,10 +144,8 @@ final class ApiTest extends ClientTestBase {
     Callable<Long> append =
         () ->
             db.lock(name)
-                .call(
-                    held ->
-                        held.kv()
-                            .put(name, held.kv().get(name).map(KeyValue::value).orElse("") + "x"));
+                .call(held ->
+                    held.kv().put(name, held.kv().get(name).map(KeyValue::value).orElse("") + "x"));
     for (Future<Long> thread : Stream.generate(() -> background(append)).limit(70).toList()) {
       thread.get();
     }
@@ -180,11 +176,10 @@ final class ApiTest extends ClientTestBase {
     assertThrows(
         IOException.class,
         () ->
-            job.run(
-                (held, run) -> {
-                  assertFalse(background(() -> job.run((other, same) -> {})).get());
-                  throw new IOException("disk full");
-                }));
+            job.run((held, run) -> {
+              assertFalse(background(() -> job.run((other, same) -> {})).get());
+              throw new IOException("disk full");
+            }));
     assertTrue(
         post("/v1/jobs/inspect", Json.of("name", name))
             .object("run")
@@ -204,10 +199,9 @@ final class ApiTest extends ClientTestBase {
     Future<Held> next = background(() -> db.election(name).id("n2").lead("second"));
     Fixtures.run(Fixtures.variable("TENURE_FAULTS"), "stands", name);
     Future<String> transfer =
-        background(
-            () ->
-                Fixtures.run(
-                    Fixtures.variable("TENURE_BIN") + "/tenure", "transfer", name, "--to", "n2"));
+        background(() ->
+            Fixtures.run(
+                Fixtures.variable("TENURE_BIN") + "/tenure", "transfer", name, "--to", "n2"));
 
     assertEquals("n2", successor.get());
     term.close();

@@ -271,16 +271,14 @@ final class ClosingTest extends ClientTestBase {
     var work = new CompletableFuture<String>();
     var started = new CountDownLatch(1);
     Future<String> result =
-        background(
-            () ->
-                client
-                    .lock(name)
-                    .call(
-                        held -> {
-                          started.countDown();
-                          return work;
-                        })
-                    .get());
+        background(() ->
+            client
+                .lock(name)
+                .call(held -> {
+                  started.countDown();
+                  return work;
+                })
+                .get());
     started.await();
 
     client.close();

@@ -31,13 +31,12 @@ final class ConnectionsTest extends ClientTestBase {
     Tenure client =
         fixtures.client(
             Tenure.builder("db.test:" + member.port())
-                .lookup(
-                    host -> {
-                      if (lookups.incrementAndGet() > 1) {
-                        throw new UnknownHostException(host);
-                      }
-                      return new InetAddress[] {loopback(2), loopback(1)};
-                    }));
+                .lookup(host -> {
+                  if (lookups.incrementAndGet() > 1) {
+                    throw new UnknownHostException(host);
+                  }
+                  return new InetAddress[] {loopback(2), loopback(1)};
+                }));
 
     member.script.add(new FakeMember.Reply(503, Map.of(), ""));
     assertTrue(client.kv().get(name).isEmpty());

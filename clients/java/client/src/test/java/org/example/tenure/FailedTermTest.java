@@ -67,11 +67,10 @@ final class FailedTermTest extends ClientTestBase {
           throw error;
         };
     Future<?> loop =
-        Fixtures.background(
-            () -> {
-              db.election(name).id("first").run("", task);
-              return true;
-            });
+        Fixtures.background(() -> {
+          db.election(name).id("first").run("", task);
+          return true;
+        });
     Fixtures.eventually(() -> db.election(name).leader().isPresent());
     db.election(name).id("next").latch("").start();
     Fixtures.eventually(() -> isWaiting("next"));

@@ -35,11 +35,10 @@ final class FinalRankTest extends ClientTestBase {
     LeaderLatch first = start(db.election(name).id("b").rank(() -> OptionalLong.of(9)));
     LeaderLatch second =
         start(
-            replica.finalRank(
-                epoch -> {
-                  position.set(epoch == 0 ? 1 : 7);
-                  return readFinal(epoch);
-                }));
+            replica.finalRank(epoch -> {
+              position.set(epoch == 0 ? 1 : 7);
+              return readFinal(epoch);
+            }));
     eventually(first::isLeader);
 
     start(db.election(name).id("c").priority(1).rank(() -> OptionalLong.of(5)));
@@ -64,13 +63,12 @@ final class FinalRankTest extends ClientTestBase {
   @Test
   void failingFinalReadingIsIneligibleUntilItSucceeds() {
     start(
-        replica.finalRank(
-            epoch -> {
-              if (position.get() == 1) {
-                throw new IOException("still following");
-              }
-              return readFinal(epoch);
-            }));
+        replica.finalRank(epoch -> {
+          if (position.get() == 1) {
+            throw new IOException("still following");
+          }
+          return readFinal(epoch);
+        }));
     eventually(() -> candidate().flag("ineligible"));
     assertFalse(candidate().has("report"));
 
@@ -99,11 +97,10 @@ final class FinalRankTest extends ClientTestBase {
     post("/v1/elections/policy", Json.of("name", name).with("set", Json.of("settle_s", 1)));
 
     start(
-        replica.rank(
-            () -> {
-              Thread.sleep(600);
-              return read();
-            }));
+        replica.rank(() -> {
+          Thread.sleep(600);
+          return read();
+        }));
     eventually(() -> readings.get() >= 3);
     assertEquals(List.of(), warnings);
   }
@@ -145,10 +142,9 @@ final class FinalRankTest extends ClientTestBase {
   }
 
   private void awaitReport(long rank) {
-    eventually(
-        () -> {
-          Json candidate = candidate();
-          return candidate.has("report") && candidate.number("rank") == rank;
-        });
+    eventually(() -> {
+      Json candidate = candidate();
+      return candidate.has("report") && candidate.number("rank") == rank;
+    });
   }
 }

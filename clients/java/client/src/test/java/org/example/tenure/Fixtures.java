@@ -52,13 +52,12 @@ final class Fixtures {
   List<String> warningsAbout(String text) {
     List<String> warnings = new CopyOnWriteArrayList<>();
     Logger logger = Logger.getLogger("org.example.tenure");
-    logger.setFilter(
-        entry -> {
-          if (entry.getMessage().contains(text)) {
-            warnings.add(entry.getMessage());
-          }
-          return true;
-        });
+    logger.setFilter(entry -> {
+      if (entry.getMessage().contains(text)) {
+        warnings.add(entry.getMessage());
+      }
+      return true;
+    });
     own(() -> logger.setFilter(null));
     return warnings;
   }

@@ -33,18 +33,17 @@ final class PitfallsTest extends ClientTestBase {
     Tenure client = fixtures.client(Tenure.builder(member.endpoints()).ttl(SHORT_TTL));
     BlockingQueue<Held> terms = new LinkedBlockingQueue<>();
     Future<Boolean> campaign =
-        background(
-            () -> {
-              client
-                  .election(name)
-                  .run(
-                      "a",
-                      term -> {
-                        terms.add(term);
-                        new CountDownLatch(1).await();
-                      });
-              return Thread.interrupted();
-            });
+        background(() -> {
+          client
+              .election(name)
+              .run(
+                  "a",
+                  term -> {
+                    terms.add(term);
+                    new CountDownLatch(1).await();
+                  });
+          return Thread.interrupted();
+        });
 
     Held first = terms.take();
     member.stop();
@@ -156,15 +155,14 @@ final class PitfallsTest extends ClientTestBase {
         () ->
             client
                 .lock(name)
-                .run(
-                    held -> {
-                      // Like a pause of the JVM, this keeps all other threads from noticing the
-                      // deadline.
-                      synchronized (held.acquisition.session) {
-                        eventually(held.acquisition.session::isOverdue);
-                        assertThrows(LostException.class, held::check);
-                      }
-                    }));
+                .run(held -> {
+                  // Like a pause of the JVM, this keeps all other threads from noticing the
+                  // deadline.
+                  synchronized (held.acquisition.session) {
+                    eventually(held.acquisition.session::isOverdue);
+                    assertThrows(LostException.class, held::check);
+                  }
+                }));
     assertFalse(Thread.interrupted());
   }
 
@@ -181,11 +179,10 @@ final class PitfallsTest extends ClientTestBase {
         assertThrows(
             IOException.class,
             () ->
-                lock.run(
-                    held -> {
-                      member.stop();
-                      throw failure;
-                    })));
+                lock.run(held -> {
+                  member.stop();
+                  throw failure;
+                })));
     assertFalse(promptly.isReached());
 
     member.start();

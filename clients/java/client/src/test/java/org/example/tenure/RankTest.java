@@ -310,11 +310,10 @@ final class RankTest extends ClientTestBase {
   }
 
   private void awaitRank(long rank) {
-    eventually(
-        () -> {
-          Json candidate = candidate();
-          return candidate.number("rank") == rank && !candidate.flag("ineligible");
-        });
+    eventually(() -> {
+      Json candidate = candidate();
+      return candidate.number("rank") == rank && !candidate.flag("ineligible");
+    });
   }
 
   private void awaitIneligible() {

@@ -105,11 +105,10 @@ final class RefusedLoginTest extends ClientTestBase {
   }
 
   private Future<?> campaign(Tenure client) {
-    return Fixtures.background(
-        () -> {
-          client.election(name).run("", term -> client.close());
-          return true;
-        });
+    return Fixtures.background(() -> {
+      client.election(name).run("", term -> client.close());
+      return true;
+    });
   }
 
   private static void assertRefused(Future<?> loop, String text) {

@@ -44,7 +44,7 @@ final class StoppingTest extends ClientTestBase {
     try (Held lock = db.lock(name).acquire();
         Held term = db.election(name).lead("")) {
       term.onLost(reason::complete);
-      var unused = transfer();
+      var _ = transfer();
 
       assertEquals("a handover to next was requested", reason.get());
       assertTrue(
@@ -69,7 +69,7 @@ final class StoppingTest extends ClientTestBase {
         term.onReleaseRequested(successor -> {});
       }
 
-      var unused = transfer();
+      var _ = transfer();
       awaitReport(db);
       term.check();
     }
@@ -85,7 +85,7 @@ final class StoppingTest extends ClientTestBase {
             client.close();
             return;
           }
-          var unused = transfer();
+          var _ = transfer();
           assertThrows(InterruptedException.class, new CountDownLatch(1)::await);
         };
 

@@ -51,12 +51,11 @@ final class TestingServerTest {
             () ->
                 db.lock("report")
                     .shared()
-                    .run(
-                        held -> {
-                          server.breakLock("report");
-                          assertTrue(Thread.interrupted() && heard.get());
-                          assertFalse(held.isValid() || other.isValid());
-                        }));
+                    .run(held -> {
+                      server.breakLock("report");
+                      assertTrue(Thread.interrupted() && heard.get());
+                      assertFalse(held.isValid() || other.isValid());
+                    }));
         assertTrue(db.lock("report").tryAcquire().orElseThrow().release());
         assertFalse(other.release());
       }

@@ -154,11 +154,10 @@ final class TwoClustersTest extends ClientTestBase {
           Thread.sleep(Long.MAX_VALUE);
         };
     Future<?> loop =
-        background(
-            () -> {
-              client.election(name).run("", lead);
-              return null;
-            });
+        background(() -> {
+          client.election(name).run("", lead);
+          return null;
+        });
     fixtures.own(() -> loop.cancel(true));
     return terms;
   }

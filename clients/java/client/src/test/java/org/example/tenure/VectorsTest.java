@@ -92,9 +92,8 @@ final class VectorsTest extends ClientTestBase {
     assertEquals(file.number("guards_max"), Guard.parse(most).size());
     assertEquals(1, Guard.parse(longest).size());
     Stream.concat(file.texts("refused").stream(), Stream.of(most + ",a=1", "a" + longest))
-        .forEach(
-            text ->
-                assertThrows(IllegalArgumentException.class, () -> db.kv().guarded(text), text));
+        .forEach(text ->
+            assertThrows(IllegalArgumentException.class, () -> db.kv().guarded(text), text));
   }
 
   @Test
@@ -263,10 +262,9 @@ final class VectorsTest extends ClientTestBase {
     healths.stream().skip(1).forEach(health -> registration.health(health, ""));
     instance
         .list("changes")
-        .forEach(
-            change ->
-                post(
-                    "/v1/registry/set-instance",
-                    change.with("service", service).with("id", registration.id())));
+        .forEach(change ->
+            post(
+                "/v1/registry/set-instance",
+                change.with("service", service).with("id", registration.id())));
   }
 }

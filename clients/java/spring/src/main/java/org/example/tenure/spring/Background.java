@@ -12,7 +12,7 @@ final class Background {
   /** Runs a task on a thread of its own, so it may block. Cancelling the result frees the timer. */
   static Future<?> after(Duration delay, Runnable task) {
     var timer = new CompletableFuture<Runnable>();
-    var unused = timer.thenAccept(Background::start);
+    var _ = timer.thenAccept(Background::start);
     return timer.completeOnTimeout(task, TimeUnit.NANOSECONDS.convert(delay), TimeUnit.NANOSECONDS);
   }
 

@@ -119,7 +119,7 @@ final class ClusterMonitor implements SmartLifecycle {
   /** Repeats the check until the flag of its own start is set. */
   private void checkAfter(Duration pause, AtomicBoolean isStopped) {
     if (!isStopped.get()) {
-      var unused = Background.after(pause, () -> checkAfter(step(), isStopped));
+      var _ = Background.after(pause, () -> checkAfter(step(), isStopped));
     }
   }
 

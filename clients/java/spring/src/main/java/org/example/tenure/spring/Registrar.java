@@ -7,7 +7,6 @@ import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
 import java.util.concurrent.ConcurrentHashMap;
-import java.util.concurrent.locks.ReentrantLock;
 import java.util.function.Consumer;
 import org.example.tenure.Health;
 import org.example.tenure.Registration;
@@ -34,7 +33,6 @@ final class Registrar {
   private final Tenure tenure;
   private final Duration ttl;
   private final Map<List<String>, Registration> registered = new ConcurrentHashMap<>();
-  private final ReentrantLock registering = new ReentrantLock();
 
   Registrar(Tenure tenure, Duration ttl) {
     this.tenure = Objects.requireNonNull(tenure, "tenure");
@@ -59,12 +57,9 @@ final class Registrar {
     instance.metadata.forEach((name, value) -> describe(service, name, value));
     options.accept(service);
 
-    registering.lock();
-    try {
+    synchronized (this) {
       deregister(instance);
       registered.put(instance.key(), service.register());
-    } finally {
-      registering.unlock();
     }
   }
 

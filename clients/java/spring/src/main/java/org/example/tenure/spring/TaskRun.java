@@ -5,7 +5,6 @@ import java.time.Instant;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Future;
-import java.util.concurrent.locks.ReentrantLock;
 import net.javacrumbs.shedlock.core.ClockProvider;
 import net.javacrumbs.shedlock.core.LockConfiguration;
 import org.apache.commons.logging.Log;
@@ -22,9 +21,6 @@ final class TaskRun {
   private final boolean isQuick;
   private final boolean isLimited;
   private final TaskThread runner = TaskThread.current();
-
-  /** Held during requests, for which a monitor would pin a virtual thread. */
-  private final ReentrantLock lock = new ReentrantLock();
 
   private volatile LockConfiguration task;
   private volatile Future<?> timer = new CompletableFuture<>();
@@ -62,59 +58,44 @@ final class TaskRun {
    * Returns false after an enforced limit. Other failures throw, because ShedLock refuses the final
    * unlock after an empty result.
    */
-  boolean extend(LockConfiguration extended) {
-    lock.lock();
-    try {
-      if (expireIfDue()) {
-        return false;
-      }
-      if (isQuick || isOverdue()) {
-        TenureLock.checkNotLost(held);
-      }
-
-      key.extend(lockedUntil(extended));
-      task = extended;
-      startTimer();
-      return true;
-    } finally {
-      lock.unlock();
+  synchronized boolean extend(LockConfiguration extended) {
+    if (expireIfDue()) {
+      return false;
     }
+    if (isQuick || isOverdue()) {
+      TenureLock.checkNotLost(held);
+    }
+
+    key.extend(lockedUntil(extended));
+    task = extended;
+    startTimer();
+    return true;
   }
 
   /** Never throws: ShedLock unlocks in a finally block, where that would hide the task's error. */
-  void finish() {
-    lock.lock();
-    try {
-      timer.cancel(false);
-      if (hasEnded) {
-        return;
-      }
-      hasEnded = true;
-
-      if (held.remaining().isZero() && (isQuick || isOverdue())) {
-        LOG.error("lock %s was lost while its task was running".formatted(held.name()));
-      }
-      // The key comes first, because a closing client serves calls only until the release.
-      key.shorten(task.getLockAtLeastUntil());
-      held.release();
-    } finally {
-      lock.unlock();
+  synchronized void finish() {
+    timer.cancel(false);
+    if (hasEnded) {
+      return;
     }
+    hasEnded = true;
+
+    if (held.remaining().isZero() && (isQuick || isOverdue())) {
+      LOG.error("lock %s was lost while its task was running".formatted(held.name()));
+    }
+    // The key comes first, because a closing client serves calls only until the release.
+    key.shorten(task.getLockAtLeastUntil());
+    held.release();
   }
 
   /** Enforces {@code lockAtMostFor} if that is configured. Returns whether the run has ended. */
-  boolean expireIfDue() {
-    lock.lock();
-    try {
-      if (!hasEnded && isLimited && isOverdue()) {
-        hasEnded = true;
-        held.release();
-        warnOverdue("its lock is released");
-      }
-      return hasEnded;
-    } finally {
-      lock.unlock();
+  synchronized boolean expireIfDue() {
+    if (!hasEnded && isLimited && isOverdue()) {
+      hasEnded = true;
+      held.release();
+      warnOverdue("its lock is released");
     }
+    return hasEnded;
   }
 
   boolean isOnThisThread() {
@@ -128,14 +109,9 @@ final class TaskRun {
   }
 
   /** Leaves a task whose lock is really lost alone, because its key still protects it. */
-  private void interruptAtShutdown() {
-    lock.lock();
-    try {
-      if (!hasEnded && !held.remaining().isZero()) {
-        runner.interrupt(held);
-      }
-    } finally {
-      lock.unlock();
+  private synchronized void interruptAtShutdown() {
+    if (!hasEnded && !held.remaining().isZero()) {
+      runner.interrupt(held);
     }
   }
 

@@ -60,12 +60,11 @@ public final class TenureLockProvider implements ExtensibleLockProvider {
         .filter(run -> named.size() == 1 || run.isOnThisThread())
         .map(run -> run.held)
         .findAny()
-        .orElseThrow(
-            () ->
-                new IllegalStateException(
-                    "task "
-                        + task
-                        + " is not running here; call held() from its @SchedulerLock method"));
+        .orElseThrow(() ->
+            new IllegalStateException(
+                "task "
+                    + task
+                    + " is not running here; call held() from its @SchedulerLock method"));
   }
 
   /** Tries once to start a task. Throws {@code TenureException} during an outage. */

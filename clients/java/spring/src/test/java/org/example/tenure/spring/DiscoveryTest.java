@@ -190,12 +190,11 @@ class DiscoveryTest {
     try (var gateway = instance(Application.class, "tenure.check-interval=50ms")) {
       var monitor = new HeartbeatMonitor();
       var refreshes = new AtomicInteger();
-      gateway.addApplicationListener(
-          event -> {
-            if (event instanceof HeartbeatEvent heartbeat && monitor.update(heartbeat.getValue())) {
-              refreshes.incrementAndGet();
-            }
-          });
+      gateway.addApplicationListener(event -> {
+        if (event instanceof HeartbeatEvent heartbeat && monitor.update(heartbeat.getValue())) {
+          refreshes.incrementAndGet();
+        }
+      });
       await(() -> refreshes.get() >= 2);
     }
   }
@@ -232,9 +231,8 @@ class DiscoveryTest {
 
   private static long watches() {
     return Thread.getAllStackTraces().values().stream()
-        .filter(
-            stack ->
-                Stream.of(stack).anyMatch(frame -> frame.getClassName().endsWith(".ServiceWatch")))
+        .filter(stack ->
+            Stream.of(stack).anyMatch(frame -> frame.getClassName().endsWith(".ServiceWatch")))
         .count();
   }
 
@@ -256,10 +254,8 @@ class DiscoveryTest {
   void restartReplacesAnInstanceThatStillCountsAsAlive() throws Exception {
     try (var old = instance(Application.class);
         var restarted = instance(Application.class, "tenure.discovery.metadata.version=2")) {
-      await(
-          () ->
-              awaitInstances(1).stream()
-                  .anyMatch(found -> found.getMetadata().containsKey("version")));
+      await(() ->
+          awaitInstances(1).stream().anyMatch(found -> found.getMetadata().containsKey("version")));
     }
   }
 

@@ -77,17 +77,16 @@ class LockRegistryTest {
     for (int i = 0; i < 20; i++) {
       Lock lock = (i % 2 == 0 ? registry : rival).obtain("counter");
       tasks.add(
-          Executors.callable(
-              () -> {
-                lock.lock();
-                try {
-                  int read = count.get();
-                  tenure.kv().put("shedlock/delay", "");
-                  count.set(read + 1);
-                } finally {
-                  lock.unlock();
-                }
-              }));
+          Executors.callable(() -> {
+            lock.lock();
+            try {
+              int read = count.get();
+              tenure.kv().put("shedlock/delay", "");
+              count.set(read + 1);
+            } finally {
+              lock.unlock();
+            }
+          }));
     }
 
     for (Future<Object> result : threads.invokeAll(tasks)) {

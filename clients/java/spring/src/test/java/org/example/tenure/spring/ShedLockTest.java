@@ -59,11 +59,10 @@ class ShedLockTest {
     var warnings = new Semaphore(0);
     Logger log = Logger.getLogger(TenureLockProvider.class.getName());
     log.setLevel(java.util.logging.Level.WARNING);
-    log.setFilter(
-        entry -> {
-          warnings.release();
-          return false;
-        });
+    log.setFilter(entry -> {
+      warnings.release();
+      return false;
+    });
 
     SimpleLock lock =
         provider.lock(new LockConfiguration(ClockProvider.now(), "slow", ZERO, ZERO)).orElseThrow();

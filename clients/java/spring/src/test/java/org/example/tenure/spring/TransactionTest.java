@@ -74,11 +74,10 @@ class TransactionTest {
 
   private static void awaitInterruptBy(Step cause) throws InterruptedException {
     new Thread(
-            new FutureTask<>(
-                () -> {
-                  cause.run();
-                  return true;
-                }))
+            new FutureTask<>(() -> {
+              cause.run();
+              return true;
+            }))
         .start();
     new CountDownLatch(1).await();
   }
