@@ -13,8 +13,6 @@
 The command of `run` finds the members in TENURE_ENDPOINTS, and this program in TENURE_FAULTS.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -24,9 +22,9 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Any, Callable
+from typing import Any
 
 from launcher import Members, free_ports, post, url
 

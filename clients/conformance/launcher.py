@@ -1,7 +1,5 @@
 """Runs the members of a cluster on loopback, for all Python tests and benchmarks."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json
@@ -100,7 +98,7 @@ class Members:
     def start(self, number: int, *flags: str, **settings: object) -> None:
         """Start a member. A setting such as `data_dir` adds a flag or replaces its default."""
         name = self.names[number]
-        peers = dict(zip(self.names, map(url, self.advertised_peer_ports())))
+        peers = dict(zip(self.names, map(url, self.advertised_peer_ports()), strict=False))
         defaults = {
             "name": name,
             "data_dir": self.home / name,

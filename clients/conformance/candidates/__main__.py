@@ -1,7 +1,5 @@
 """Checks with every client that an election gets a working leader, or is listed as a problem."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """An application that stands for election with a library's loop, or under `tenure elect`."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import itertools

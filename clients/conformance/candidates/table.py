@@ -1,11 +1,8 @@
 """The rows of the table. Each must have the same result with every driver."""
 
-from __future__ import annotations
-
 import asyncio
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Callable
 
 from holders.api import Message
 from holders.deployment import USER, Deployment

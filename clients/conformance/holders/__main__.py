@@ -1,7 +1,5 @@
 """Checks end to end that conflicting holders never run together, in every client."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

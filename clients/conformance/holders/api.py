@@ -1,7 +1,5 @@
 """Calls the JSON API of one member, independently of the libraries under test."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
@@ -54,5 +52,5 @@ async def call_once(
     try:
         async with send(port, path, request, token) as reader:
             return await asyncio.wait_for(receive(reader), limit)
-    except (OSError, asyncio.TimeoutError, json.JSONDecodeError):
+    except OSError, json.JSONDecodeError:
         return None

@@ -4,8 +4,6 @@ A grant is active from `enter` until `exit` or the last deadline that its handle
 comes first. A slow machine can only shorten that interval, so it causes no false finding.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A cluster whose wall clock can jump, by means of libfaketime."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from .history import require

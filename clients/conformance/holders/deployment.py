@@ -1,7 +1,5 @@
 """A cluster in a combination of environments, and what its operator does."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib
@@ -120,7 +118,7 @@ class Deployment(Cluster):
     async def connect(self, link: Link, order: list[int]) -> Access:
         targets = [self.target(member) for member in order]
         if "one-name" in self.environments:
-            port = await link.listen_on_one_port(dict(zip(hosts.ADDRESSES, targets)))
+            port = await link.listen_on_one_port(dict(zip(hosts.ADDRESSES, targets, strict=False)))
             access = Access(f"{hosts.NAMES[len(targets)]}:{port}")
         else:
             await link.listen(list(dict.fromkeys(targets)))

@@ -1,7 +1,5 @@
 """Directed episodes for every driver. Each sets up the situation in which one rule matters."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 
@@ -132,7 +130,7 @@ async def arrived(episode: Episode, jobs: list[Job]) -> list[Job]:
         if all(entries) or (any(entries) and now() > end):
             break
         assume(not any(job.saw("done") for job in jobs), "a job ended early")
-    return [job for job, entry in zip(jobs, entries) if entry]
+    return [job for job, entry in zip(jobs, entries, strict=True) if entry]
 
 
 async def pause_before_responses(episode: Episode, mode: str, kind: str, freeze: bool) -> list[Job]:

@@ -1,7 +1,5 @@
 """Controls the clients under test: driver processes for the libraries, and the CLI."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses
@@ -13,8 +11,8 @@ import sys
 import time
 import weakref
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from pathlib import Path
-from typing import Callable
 
 from .history import Event, History, Request, assume, now
 from .members import Access, environment

@@ -1,7 +1,5 @@
 """The environments in which episodes run, and the rounds that combine them."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable
 

@@ -1,16 +1,14 @@
 """An episode: a few clients that contend for a name of their own, and what must hold in the end."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib
 import dataclasses
 import itertools
 import random
-from collections.abc import Awaitable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
-from typing import Any, Callable
+from typing import Any
 
 from .drivers import CliClient, Client, Driver, Job, LibraryClient
 from .history import Event, Finding, History, Request, assume, now

@@ -1,7 +1,5 @@
 """Finds out from the members and the links which environments a driver has really met."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

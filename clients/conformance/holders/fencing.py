@@ -1,12 +1,9 @@
 """Directed episodes in which a holder writes under its guard after it has been replaced."""
 
-from __future__ import annotations
-
 import asyncio
 import time
-from collections.abc import Awaitable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import Callable
 
 from .clocks import ClockedCluster
 from .directed import WINDOW
@@ -76,13 +73,17 @@ async def late_writes_of_all(episode: Episode, fault: Callable[[list[Client]], A
     clients = [await episode.client(kind, 4 * episode.attempt, order=[leader]) for kind in kinds]
     pause = 3 * episode.attempt
 
-    holders = await asyncio.gather(*map(partial(episode.hold, write_after=pause), resources, clients))
+    holders = await asyncio.gather(
+        *map(partial(episode.hold, write_after=pause), resources, clients, strict=True)
+    )
     await until(lambda: all(job.saw("read", *OUTCOMES) for job in holders), "stuck", "a set was never read")
     await fault(clients)
     assume(not any(job.saw("wrote") for job in holders), "the fault missed a write")
 
     rivals = [await episode.client(kind, order=followers) for kind in kinds]
-    successors = await asyncio.gather(*map(partial(episode.hold, write_after=0), resources, rivals))
+    successors = await asyncio.gather(
+        *map(partial(episode.hold, write_after=0), resources, rivals, strict=True)
+    )
     await asyncio.gather(*map(written, successors))
 
     for client in clients:

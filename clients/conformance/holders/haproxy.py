@@ -1,7 +1,5 @@
 """HAProxy in front of the members, as "Behind a proxy" in docs/production.md describes it."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The record of an episode: what each job requested, and what happened when."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Host names with several addresses, which only the clients under test can resolve."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,12 +1,11 @@
 """Episodes in which all drivers must keep and get grants while their deployment is in trouble."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import defaultdict
 from collections.abc import Iterator
 from functools import partial
+from itertools import pairwise
 from statistics import median
 
 from . import haproxy
@@ -56,7 +55,7 @@ class Liveness:
             with assuming_quorum(episode, ttl), assuming_backends(cluster):
                 holders, waiters = await self.line_up(episode, ttl, [victim, *learners, *others])
                 entries = await asyncio.gather(*map(episode.listed, episode.jobs))
-                sessions = {job: entry.session for job, entry in zip(episode.jobs, entries)}
+                sessions = {job: entry.session for job, entry in zip(episode.jobs, entries, strict=False)}
 
                 async with cluster.under_pressure():
                     with assuming_quick_renewals(holders, ttl):
@@ -185,7 +184,7 @@ def assuming_quorum(episode: Episode, ttl: int) -> Iterator[None]:
     try:
         yield
     except Finding as finding:
-        waits = [later - earlier - PROBE_INTERVAL for earlier, later in zip(commits, [*commits[1:], now()])]
+        waits = [later - earlier - PROBE_INTERVAL for earlier, later in pairwise([*commits, now()])]
         speed = f"commits took {median(waits):.2f} s in the median, and up to {max(waits):.1f} s"
         episode.history.note("log", speed)
         if finding.rule in PROGRESS_RULES:

@@ -1,7 +1,5 @@
 """A cluster of three real members, and its faults."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import itertools

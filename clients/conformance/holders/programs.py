@@ -1,7 +1,5 @@
 """Selects and builds the programs under test."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

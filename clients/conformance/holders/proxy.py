@@ -1,7 +1,5 @@
 """A TCP proxy that injects faults. It runs on the orchestrator's loop, so a fault applies at once."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ctypes
@@ -10,7 +8,7 @@ import functools
 import re
 import socket
 import struct
-from typing import Callable
+from collections.abc import Callable
 
 #: - reset: connections are closed, and so are new ones.
 #: - discard: bytes are dropped. Connections that lost any are closed on healing.
@@ -179,7 +177,7 @@ class Link:
     async def listen_on_one_port(self, targets: dict[str, int]) -> int:
         """Forward each address to its target, and return their common port."""
         sockets = bind_one_port(list(targets))
-        for bound, target in zip(sockets, targets.values()):
+        for bound, target in zip(sockets, targets.values(), strict=True):
             self.listeners.append(
                 await asyncio.start_server(functools.partial(self.serve, target), sock=bound)
             )
@@ -224,8 +222,7 @@ class Link:
         await connection.pump(reader, writer)
 
     async def serve(self, target: int, requests: asyncio.StreamReader, client: asyncio.StreamWriter) -> None:
-        # Before Python 3.12, asyncio logs an error for each handler that is cancelled at exit.
-        with contextlib.closing(client), contextlib.suppress(OSError, asyncio.CancelledError):
+        with contextlib.closing(client), contextlib.suppress(OSError):
             responses, server = await asyncio.open_connection("127.0.0.1", target)
             connection = Connection(client, server, target, self)
             self.connections.add(connection)

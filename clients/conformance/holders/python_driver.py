@@ -1,7 +1,5 @@
 """Runs jobs with the Python library: `python_driver.py blocking|asyncio`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

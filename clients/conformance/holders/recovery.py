@@ -1,7 +1,5 @@
 """The last episode: two members are lost for good, and a lagging one continues alone."""
 
-from __future__ import annotations
-
 from .drivers import Client, Job
 from .episode import Episode
 from .history import Request

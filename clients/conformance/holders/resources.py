@@ -1,7 +1,5 @@
 """A lock or an election as an operator sees it, and the operator's actions."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from .api import Message

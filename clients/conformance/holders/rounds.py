@@ -1,7 +1,5 @@
 """Runs the episodes in deployments, and records the pairs of environments."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -3,8 +3,6 @@
 Faults of members would disturb all other episodes, so they have a second cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools
@@ -96,7 +94,7 @@ class Runner:
             doubt = await asyncio.wait_for(complete(episode, script), EPISODE_LIMIT)
         except Finding as finding:
             findings.append(finding)
-        except (Refused, asyncio.TimeoutError) as error:
+        except (TimeoutError, Refused) as error:
             findings.append(Finding("error", repr(error)))
         finally:
             self.running[episode.cluster] -= 1

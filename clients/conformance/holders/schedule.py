@@ -1,7 +1,5 @@
 """Draws random episodes from a seed, and prefers combinations that have not been drawn yet."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Plays a random episode: reach a phase, inject a fault, act, heal, and compare the states."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 

@@ -1,7 +1,5 @@
 """Directed episodes in which an application ends while code runs under a grant."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

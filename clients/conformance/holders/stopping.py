@@ -1,7 +1,5 @@
 """Directed episodes in which a leader is asked to stop, and takes its time."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from .drivers import LibraryClient

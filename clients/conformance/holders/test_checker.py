@@ -1,7 +1,5 @@
 """Each rule of the checker, with a history that breaks it and a similar one that does not."""
 
-from __future__ import annotations
-
 import unittest
 
 from .checker import check

@@ -1,7 +1,5 @@
 """The rounds cover what the short and the long form promise."""
 
-from __future__ import annotations
-
 import itertools
 import unittest
 

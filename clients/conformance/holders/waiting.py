@@ -1,10 +1,7 @@
 """Waits for conditions, with a limit that a slow machine does not reach."""
 
-from __future__ import annotations
-
 import asyncio
-from collections.abc import AsyncIterator
-from typing import Callable
+from collections.abc import AsyncIterator, Callable
 
 from .history import Finding
 

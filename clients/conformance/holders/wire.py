@@ -1,7 +1,5 @@
 """Directed episodes that call the server directly, for rules whose absence a careful client would hide."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses
@@ -109,7 +107,7 @@ async def refused(call: Awaitable[Message], reason: str, rule: str) -> None:
         response = await asyncio.wait_for(call, PATIENCE)
     except Refused as error:
         require(reason in str(error), rule, f"expected {reason}, got {error}")
-    except asyncio.TimeoutError:
+    except TimeoutError:
         raise Finding(rule, f"expected {reason}, but the call still waits") from None
     else:
         raise Finding(rule, f"expected {reason}, got {response.get('outcome')}")

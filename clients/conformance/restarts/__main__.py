@@ -1,7 +1,5 @@
 """Restarts applications one instance at a time, and checks that none of their work fails."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

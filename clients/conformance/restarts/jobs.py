@@ -1,7 +1,5 @@
 """Replaces the Go or Python process that runs a job, and checks that each job succeeds exactly once."""
 
-from __future__ import annotations
-
 import secrets
 import subprocess
 import sys

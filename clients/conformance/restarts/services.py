@@ -8,8 +8,6 @@ An application has a script `build DIRECTORY`, which creates the executable `DIR
 - ends on SIGTERM as its library's README says, and logs no error.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import itertools

@@ -1,7 +1,5 @@
 """Checks that every client prefers the fastest member, leaves a hung one, and causes no storm of retries."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib
@@ -80,7 +78,7 @@ async def try_case(name: str, setup: Setup, cluster: Cluster, scale: int) -> lis
         async with stage.cleanup:
             results = await asyncio.gather(*(run_case(name, stage, kind) for kind in kinds))
 
-        kinds = [kind for kind, passed in zip(kinds, results) if not passed]
+        kinds = [kind for kind, passed in zip(kinds, results, strict=True) if not passed]
         if not kinds:
             break
     return kinds

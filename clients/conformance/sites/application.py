@@ -1,7 +1,5 @@
 """A client under test, with the loads that the cases put on it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

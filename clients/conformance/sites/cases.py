@@ -1,15 +1,13 @@
 """The cases. Each runs for all drivers at once, and returns its figures for one of them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
 import itertools
 import tempfile
-from collections.abc import Awaitable, Collection
+from collections.abc import Awaitable, Callable, Collection
 from pathlib import Path
-from typing import Callable, NamedTuple
+from typing import NamedTuple
 
 from holders.episode import Setup
 from holders.history import Request, now, require

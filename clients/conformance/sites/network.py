@@ -1,7 +1,5 @@
 """Links that add distance, and record the requests that pass."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

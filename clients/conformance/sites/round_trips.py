@@ -4,8 +4,6 @@ Usage: python3 -m sites.round_trips FOLDER, where FOLDER has `tenured` and `tenu
 The links delay bytes, so the handshake of TCP is not counted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

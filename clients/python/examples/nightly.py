@@ -3,8 +3,6 @@
 The lock's token goes with every write, so a machine that was paused too long can do no harm.
 """
 
-from __future__ import annotations
-
 import signal
 import time
 

@@ -1,7 +1,5 @@
 """Leads while nobody better does, and publishes its address. Another process finds the leader."""
 
-from __future__ import annotations
-
 from tenure import Client
 
 with Client() as db:

@@ -1,7 +1,5 @@
 """Registers a service with asyncio, and finds its instances."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tenure.aio import Client

@@ -1,7 +1,5 @@
 """Candidates outlast refusals, and leaders give up the terms whose work has failed."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import importlib.util
@@ -32,9 +30,8 @@ ENDINGS = [
     (SystemExit(), False),
     (KeyboardInterrupt(), False),
     (asyncio.CancelledError(), False),
+    (BaseExceptionGroup("", [asyncio.CancelledError(), OSError()]), True),
 ]
-if sys.version_info >= (3, 11):
-    ENDINGS.append((BaseExceptionGroup("", [asyncio.CancelledError(), OSError()]), True))  # noqa: F821
 
 
 def ended_term(name: str) -> dict[str, Any]:

@@ -1,7 +1,5 @@
 """Shutdowns and blocked event loops under running code. The holder test covers more."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """The work of an acquisition is small, and must not grow with what the client holds besides."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

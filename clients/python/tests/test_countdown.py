@@ -1,7 +1,5 @@
 """A countdown keeps the loop's timer from one start to the next, which must not change its duration."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

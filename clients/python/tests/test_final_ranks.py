@@ -1,7 +1,5 @@
 """Final ranks, in elections with a quorum."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

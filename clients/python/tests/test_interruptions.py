@@ -57,7 +57,7 @@ def test_an_exception_at_any_step_leaves_nothing_held(kind):
             election = db.election("a")
             election.run(lambda _: election.stop())
         else:
-            # A long block compiles to other instructions than the short ones of the library.
+            # A long block may compile to other instructions than the short ones of the library.
             exec("with holding:\n" + " x = 1\n" * 200, {"holding": holding, "__name__": "application"})
 
     with FakeServer() as server, Client(server.endpoint, ttl=300) as db:

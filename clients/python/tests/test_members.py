@@ -1,7 +1,5 @@
 """The choice of a member: clients/conformance/members.json, and scripted members."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Jobs that run once per period."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars
@@ -13,9 +11,9 @@ import subprocess
 import sys
 import time
 from base64 import b64encode
-from collections.abc import Awaitable, Iterator
-from datetime import datetime, timezone
-from typing import Any, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from datetime import UTC, datetime
+from typing import Any
 
 import pytest
 from support import PATIENCE, Member, Proxy, background, eventually, is_free, post
@@ -163,7 +161,7 @@ def test_each_period_runs_once(once: Once, endpoints: str, db: Client, name: str
 
     # Slots of other periods are compared as times.
     assert not once(endpoints, name, at=SLOT + 5 * HOUR, per=24 * HOUR).ran
-    monthly = once(endpoints, name, per=None, slot=datetime(2020, 2, 1, tzinfo=timezone.utc))
+    monthly = once(endpoints, name, per=None, slot=datetime(2020, 2, 1, tzinfo=UTC))
     assert (monthly.ran, monthly.run.slot, monthly.run.period_s) == (True, SLOT + 31 * 24 * HOUR, 0)
 
 
@@ -275,7 +273,7 @@ def test_a_job_that_a_signal_handler_ends_has_failed(once, server, fake, handler
     def job(*_):
         try:
             signal.raise_signal(signal.SIGUSR1)
-        except (KeyboardInterrupt, EOFError):
+        except KeyboardInterrupt, EOFError:
             sys.exit(0)
 
     previous = signal.signal(signal.SIGUSR1, handler)

@@ -1,7 +1,5 @@
 """The README's web server starts during an outage, but not with wrong settings."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import os

@@ -1,7 +1,5 @@
 """Replays clients/conformance/retries.json for each kind of request."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
@@ -77,7 +75,7 @@ async def reaction(sample: dict[str, Any], kind: str, user: str) -> str:
         }
         try:
             await requests[kind]()
-        except (Refused, Stale):
+        except Refused, Stale:
             return "never"
         except OutcomeUnknown:
             return "unknown"

@@ -1,7 +1,5 @@
 """`shutdown`, and threads under a grant of asyncio. The holder test has the table of outcomes."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading

@@ -1,7 +1,5 @@
 """Requests to stop a leader, and their report to the server."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The threads in which checks, rank functions and `to_thread` run."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib.util
 import sys

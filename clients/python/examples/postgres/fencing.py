@@ -10,8 +10,6 @@ Needs `pip install psycopg` and the usual variables (PGHOST, PGUSER, ...), which
     pg_virtualenv python3 fencing.py
 """
 
-from __future__ import annotations
-
 import psycopg
 
 from tenure import Client, Stale

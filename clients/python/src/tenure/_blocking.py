@@ -1,7 +1,5 @@
 """The client for programs without asyncio. Renewals run in a thread of this package."""
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import contextlib
@@ -10,8 +8,8 @@ import inspect
 import math
 import os
 import threading
-from collections.abc import Mapping, Sequence
-from typing import Any, Callable, TypeVar, cast
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, cast
 
 from . import _loop, _threads, aio
 from ._blocking_grants import Election, Lock, call_to_completion
@@ -25,8 +23,6 @@ from ._loop import call, run
 from ._recipes.check import Check
 from ._recipes.lock import Names
 from .aio import Instance
-
-_Function = TypeVar("_Function", bound=Callable[..., Any])
 
 
 class Client:
@@ -192,12 +188,14 @@ class Client:
             )
         )
 
-    def locked(self, name: str, **options: Any) -> Callable[[_Function], _Function]:
+    def locked[Function: Callable[..., Any]](
+        self, name: str, **options: Any
+    ) -> Callable[[Function], Function]:
         """Run a function only while it holds a lock. `{...}` in the name stands for an argument."""
 
-        def decorate(function: _Function) -> _Function:
+        def decorate(function: Function) -> Function:
             if inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function):
-                return cast("_Function", self._client.locked(name, **options)(cast(Any, function)))
+                return cast(Function, self._client.locked(name, **options)(cast(Any, function)))
 
             def locked(*args: Any, **kwargs: Any) -> Any:
                 with self.lock(aio.name_for(name, function, args, kwargs), **options):
@@ -208,7 +206,7 @@ class Client:
                     return (yield from cast(Any, function)(*args, **kwargs))
 
             wrapper = generator if inspect.isgeneratorfunction(function) else locked
-            return cast("_Function", functools.wraps(function)(wrapper))
+            return cast(Function, functools.wraps(function)(wrapper))
 
         return decorate
 
@@ -237,7 +235,7 @@ def _blocked_callers() -> set[object]:
 
 
 def _can_wait() -> bool:
-    # A finalizer may be unable to wait, and Python 3.12 cannot start the loop's thread during exit.
+    # A finalizer may be unable to wait, and the loop's thread is not worth starting during exit.
     return _loop.can_run() and (_loop.is_started() or threading.main_thread().is_alive())
 
 

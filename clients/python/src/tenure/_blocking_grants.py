@@ -1,12 +1,11 @@
 """Locks and elections for programs without asyncio."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 import threading
+from collections.abc import Callable
 from datetime import datetime
-from typing import Any, Callable, Generic, TypeVar
+from typing import Any
 
 from . import _threads, aio
 from ._blocking_kv import Feed, Kv
@@ -138,19 +137,15 @@ def current() -> Held:
     return innermost(Held)
 
 
-_Grant = TypeVar("_Grant", bound=Held)
-_Value = TypeVar("_Value")
-
-
-class _Holding(Generic[_Grant]):
+class _Holding[Grant: Held]:
     """Holds a grant during a `with` block. Each thread that enters gets a grant of its own."""
 
-    def __init__(self, source: Holding[Any], wrap: Callable[[Any], _Grant]) -> None:
+    def __init__(self, source: Holding[Any], wrap: Callable[[Any], Grant]) -> None:
         self._source = source
         self._wrap = wrap
         self._entered: list[Block] = []
 
-    def _acquire(self, for_block: Entry | None = None) -> _Grant:
+    def _acquire(self, for_block: Entry | None = None) -> Grant:
         end_daemon_at_exit()
         thread = threading.current_thread()
         entry = for_block or Entry(self._entered)
@@ -168,7 +163,7 @@ class _Holding(Generic[_Grant]):
             unwatch(entry)
             raise
 
-    def __enter__(self) -> _Grant:
+    def __enter__(self) -> Grant:
         return self._acquire(entry_for(sys._getframe().f_back, self._entered))
 
     @WatchedExit
@@ -218,16 +213,16 @@ class Lock(_Holding[Locked]):
         """Wait for the lock. Raise `Busy` if it is not granted in time."""
         return self._acquire()
 
-    def once(
+    def once[Value](
         self,
-        function: Callable[[Locked, Run], _Value],
+        function: Callable[[Locked, Run], Value],
         *,
         per: Duration | None = None,
         slot: float | datetime | None = None,
         retry: bool = False,
         time_zone: str | None = None,
         overdue_after: Duration | None = None,
-    ) -> OnceResult[_Value]:
+    ) -> OnceResult[Value]:
         """Run `function(held, run)` under the lock, unless any process has started this slot or a later one.
 
         The arguments are those of `tenure.aio.Lock.once`. The function runs in the calling thread, and
@@ -256,7 +251,7 @@ class Lock(_Holding[Locked]):
 
                 is_complete = True
                 run(job.finish(grant, None))
-        except (Lost, Busy):
+        except Lost, Busy:
             # A loss while the result is recorded does not change the result.
             if not (is_complete or job.is_skipped):
                 raise

@@ -1,16 +1,11 @@
 """Keys, values and watches for programs without asyncio."""
 
-from __future__ import annotations
-
-from collections.abc import Iterator, Sequence
-from typing import Callable, TypeVar
+from collections.abc import Callable, Iterator, Sequence
 
 from . import aio
 from ._clock import Duration
 from ._loop import run
 from ._recipes.kv import Change, Compare, Listing, Operation, Pair, Text, TxnResult
-
-_Item = TypeVar("_Item")
 
 
 class Kv:
@@ -59,16 +54,16 @@ class Kv:
         return Feed(lambda: self._kv.watch(key, prefix=prefix, revision=revision))
 
 
-class Feed(Iterator[_Item]):
+class Feed[Item](Iterator[Item]):
     """A watch or an observer. It ends when it is closed or dropped."""
 
-    def __init__(self, create: Callable[[], aio.Feed[_Item]]) -> None:
-        async def start() -> aio.Feed[_Item]:
+    def __init__(self, create: Callable[[], aio.Feed[Item]]) -> None:
+        async def start() -> aio.Feed[Item]:
             return await create()
 
         self._feed = run(start())
 
-    def __next__(self) -> _Item:
+    def __next__(self) -> Item:
         try:
             return run(self._feed.__anext__(), self._feed._put_back)
         except StopAsyncIteration:
@@ -78,7 +73,7 @@ class Feed(Iterator[_Item]):
         """End the iteration, also in another thread that waits for the next item."""
         run(self._feed.aclose())
 
-    def __enter__(self) -> Feed[_Item]:
+    def __enter__(self) -> Feed[Item]:
         return self
 
     def __exit__(self, *_error: object) -> None:

@@ -1,12 +1,10 @@
 """Calls the application's callbacks so that they cannot disturb renewals or each other."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import inspect
 import logging
-from typing import Callable
+from collections.abc import Callable
 
 from . import _threads
 from ._latch import Latch

@@ -1,7 +1,5 @@
 """This machine's clock, which only this file reads."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import math
@@ -9,10 +7,9 @@ import sys
 import time
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Union
 
 #: A duration as applications give it: seconds, or a `timedelta`.
-Duration = Union[float, timedelta]
+Duration = float | timedelta
 
 #: Longest sleep before the clock is read again. Timers stop during suspend, the clock does not.
 TICK = 0.5

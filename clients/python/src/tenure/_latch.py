@@ -1,15 +1,11 @@
 """A one-time event with a reason, and waits that such events interrupt."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
 import math
-from collections.abc import Coroutine
-from typing import Any, Callable, TypeVar
-
-_Result = TypeVar("_Result")
+from collections.abc import Callable, Coroutine
+from typing import Any
 
 
 class Latch:
@@ -116,21 +112,23 @@ async def wait_any(*latches: Latch, timeout: float = math.inf) -> bool:
     return any(latch.reason for latch in latches)
 
 
-async def unless(work: Coroutine[Any, Any, _Result], *latches: Latch, timeout: float = math.inf) -> _Result:
+async def unless[Result](
+    work: Coroutine[Any, Any, Result], *latches: Latch, timeout: float = math.inf
+) -> Result:
     """Return the result of `work`, or cancel it and raise `Interrupted`.
 
-    Unlike `asyncio.wait_for` before Python 3.12, this never swallows the caller's cancellation.
+    Unlike `asyncio.wait_for`, this also ends with a latch, and does not wait for the cancelled work.
     """
     done = Latch()
 
-    async def complete() -> _Result:
+    async def complete() -> Result:
         # A done callback would cost one more iteration of the loop.
         try:
             return await work
         finally:
             done.set("done")
 
-    def clean_up(task: asyncio.Task[_Result]) -> None:
+    def clean_up(task: asyncio.Task[Result]) -> None:
         # The task may have been cancelled before its first step.
         work.close()
         done.set("done")

@@ -1,19 +1,16 @@
 """The event loop on which `tenure.Client` works, in a thread of its own."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys
 import threading
-from collections.abc import Coroutine
-from typing import Any, Callable, TypeVar
+from collections.abc import Callable, Coroutine
+from typing import Any
 
 from . import _threads
 from ._latch import Latch
 from .errors import Error
 
-_Result = TypeVar("_Result")
 _THREAD = "tenure"
 
 #: By process and thread. Inherited loops share kernel objects with the parent, so they are never closed.
@@ -52,12 +49,12 @@ def _serve(loop: asyncio.AbstractEventLoop) -> None:
     loop.close()
 
 
-def run(
-    work: Coroutine[Any, Any, _Result],
-    undo: Callable[[_Result], object] | None = None,
+def run[Result](
+    work: Coroutine[Any, Any, Result],
+    undo: Callable[[Result], object] | None = None,
     thread: str = _THREAD,
     timeout: float | None = None,
-) -> _Result:
+) -> Result:
     """Run a coroutine on the loop and wait for its result.
 
     If the wait is interrupted, for example by a signal, cancel the coroutine. If it succeeds all the
@@ -69,7 +66,7 @@ def run(
 
     loop = _current(thread)
     tasks: list[asyncio.Task[None]] = []
-    outcome: asyncio.Future[_Result] = loop.create_future()
+    outcome: asyncio.Future[Result] = loop.create_future()
     deliver = _threads.courier()
     pending = threading.Lock()
     pending.acquire()
@@ -123,10 +120,10 @@ def end_daemon_at_exit() -> None:
         raise SystemExit
 
 
-def call(function: Callable[[], _Result]) -> _Result:
+def call[Result](function: Callable[[], Result]) -> Result:
     """Call a function on the loop and wait for its result."""
 
-    async def work() -> _Result:
+    async def work() -> Result:
         return function()
 
     return run(work())

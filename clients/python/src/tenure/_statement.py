@@ -5,22 +5,20 @@ Such an exception can arrive at the last instruction of `__enter__` or the first
 however it ends. Each statement therefore gets a callable of its own, which a weak reference watches.
 """
 
-from __future__ import annotations
-
 import functools
 import opcode
 import sys
 import weakref
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from types import FrameType, MethodType
-from typing import Any, Callable
+from typing import Any
 
 from ._holder.acquisition import Acquisition
 from ._latch import schedule
 from ._recipes.held import Block, Held, Holding
 
-#: The instructions by which the versions of CPython look up `__exit__`.
-_WITH = {opcode.opmap.get(name) for name in ("SETUP_WITH", "BEFORE_WITH", "LOAD_SPECIAL")}
+#: The instruction by which CPython looks up `__exit__`.
+_WITH = opcode.opmap.get("LOAD_SPECIAL")
 
 
 class Entry:
@@ -100,12 +98,7 @@ class WatchedExit:
 
 
 def _is_at_with(frame: FrameType) -> bool:
-    code = frame.f_code.co_code
-    index = frame.f_lasti
-    # Before Python 3.11, the instruction for a long block has a prefix.
-    while code[index] == opcode.EXTENDED_ARG:
-        index += 2
-    return code[index] in _WITH
+    return frame.f_code.co_code[frame.f_lasti] == _WITH
 
 
 def _on_dropped(entry: Entry, frame_id: int, _reference: object) -> None:

@@ -1,14 +1,13 @@
 """Threads of the operating system, also when gevent has replaced `threading` with greenlets."""
 
-from __future__ import annotations
-
 import importlib
 import math
 import os
 import sys
 import threading
 import weakref
-from typing import Any, Callable
+from collections.abc import Callable
+from typing import Any
 
 Courier = Callable[[Callable[[], object]], object]
 

@@ -1,13 +1,11 @@
 """Warnings that must be seen even if the application has set up no log."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os
 import warnings
 import weakref
-from typing import Callable
+from collections.abc import Callable
 
 from . import _threads
 from ._callbacks import log

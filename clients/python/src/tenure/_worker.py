@@ -1,13 +1,12 @@
 """Calls the functions that the library polls: checks and ranks."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect
 import queue
 import sys
-from typing import Any, Callable
+from collections.abc import Callable
+from typing import Any
 
 from . import _loop, _threads
 from ._latch import schedule, unless

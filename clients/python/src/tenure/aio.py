@@ -5,14 +5,12 @@ async with Client("10.0.0.7:2379,10.0.0.8:2379") as db:
         await held.kv.put("jobs/nightly/step", "7")
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect
 import math
-from collections.abc import Awaitable, Mapping, Sequence
-from typing import Any, Callable, TypeVar, cast
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any, cast
 
 from ._clock import Duration, to_seconds, whole_seconds
 from ._connection.options import Options
@@ -61,8 +59,6 @@ __all__ = [
     "TxnResult",
     "current",
 ]
-
-_Function = TypeVar("_Function", bound=Callable[..., Awaitable[Any]])
 
 
 class Client:
@@ -190,10 +186,12 @@ class Client:
             ttl=ttl,
         )
 
-    def locked(self, name: str, **options: Any) -> Callable[[_Function], _Function]:
+    def locked[Function: Callable[..., Awaitable[Any]]](
+        self, name: str, **options: Any
+    ) -> Callable[[Function], Function]:
         """Run a function only while it holds a lock. `{...}` in the name stands for an argument."""
 
-        def decorate(function: _Function) -> _Function:
+        def decorate(function: Function) -> Function:
             if inspect.isasyncgenfunction(function) or inspect.isgeneratorfunction(function):
                 raise TypeError(f"cannot lock the generator {function!r}; acquire the lock around its loop")
 
@@ -202,7 +200,7 @@ class Client:
                 async with self.lock(name_for(name, function, args, kwargs), **options):
                     return await function(*args, **kwargs)
 
-            return cast("_Function", run)
+            return cast(Function, run)
 
         return decorate
 

@@ -1,5 +1,6 @@
 """Errors of calls. The type tells whether a call may have been executed."""
 
+# Without this, `inspect.signature` and `mock.create_autospec` fail on names that only type checkers import.
 from __future__ import annotations
 
 from collections.abc import Sequence

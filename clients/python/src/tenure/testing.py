@@ -15,12 +15,9 @@ one member, nothing on disk, no time zones, and no time but what `advance` lets 
 `depose`, the holder's next `check` fails.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
-from collections.abc import AsyncGenerator, Awaitable
-from typing import Callable, Union
+from collections.abc import AsyncGenerator, Awaitable, Callable
 
 from . import _clock
 from ._connection.responses import Message
@@ -34,7 +31,7 @@ from ._testing.server import TestServer
 
 __all__ = ["FakeServer", "TestServer"]
 
-_Answer = Union[Message, AsyncGenerator[Message, None]]
+_Answer = Message | AsyncGenerator[Message]
 #: Seconds between the empty messages that keep clients from reopening a stream.
 _HEARTBEAT = 2.0
 
@@ -117,7 +114,7 @@ class FakeServer(Jobs, Registry):
                 length = next(int(line[15:]) for line in head if line.lower().startswith("content-length:"))
                 message = json.loads(await reader.readexactly(length) or b"{}")
                 await self._answer(head[0].split(" ")[1], message, writer)
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             pass
         finally:
             writer.close()

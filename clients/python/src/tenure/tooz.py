@@ -9,12 +9,10 @@ Locks and leaders are locks of Tenure. The options `ca`, `cert`, `key` and `user
 that this process has died.
 """
 
-from __future__ import annotations
-
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, Callable
+from typing import Any
 from urllib.parse import quote, unquote_to_bytes
 
 from tooz import ToozError, coordination, locking, utils
@@ -177,7 +175,7 @@ class ToozDriver(
                 if lease != self._lease_id():
                     try:
                         self._join(group, capabilities)
-                    except (coordination.GroupNotCreated, coordination.MemberAlreadyExist):
+                    except coordination.GroupNotCreated, coordination.MemberAlreadyExist:
                         del self._memberships[group]
                         self._joined_groups.discard(group)
         return self._ttl

@@ -1,15 +1,11 @@
 """Delays between attempts."""
 
-from __future__ import annotations
-
 import asyncio
 import random
-from collections.abc import Awaitable
-from typing import Callable, TypeVar
+from collections.abc import Awaitable, Callable
 
 from ..errors import Error, OutcomeUnknown, Unavailable
 
-_Result = TypeVar("_Result")
 _FIRST = 0.05
 _MOST = 1.0
 
@@ -27,7 +23,7 @@ class Backoff:
         return pause
 
 
-async def despite_outage(call: Callable[[], Awaitable[_Result]], *final: type[Error]) -> _Result:
+async def despite_outage[Result](call: Callable[[], Awaitable[Result]], *final: type[Error]) -> Result:
     """Repeat a call until a member responds, or it raises one of the `final` errors."""
     backoff = Backoff()
     while True:

@@ -1,13 +1,11 @@
 """Calls to a cluster: finds a member that responds, and retries what may be retried."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars
 import math
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Coroutine, Iterator, Mapping
-from typing import Any, Callable, NamedTuple, TypeVar
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping
+from typing import Any, NamedTuple
 
 from .. import _clock
 from .._callbacks import log
@@ -27,7 +25,6 @@ from .split import SplitDetector
 from .survey import Surveyor
 from .timeline import Pin, Timeline
 
-_Result = TypeVar("_Result")
 IdleCheck = Callable[[], Awaitable[bool]]
 
 #: Maximum number of concurrent calls, each of which needs a connection. Renewals do not count.
@@ -110,7 +107,9 @@ class Cluster:
         """The endpoint in use."""
         return self._members.current.address
 
-    def spawn(self, work: Coroutine[Any, Any, _Result], *, inherits: bool = False) -> asyncio.Task[_Result]:
+    def spawn[Result](
+        self, work: Coroutine[Any, Any, Result], *, inherits: bool = False
+    ) -> asyncio.Task[Result]:
         """Start a task that `close` cancels.
 
         It may outlive the caller's request, and so gets an empty context. One that calls a function of the
@@ -282,7 +281,7 @@ class Cluster:
         silence: float,
         is_idle: IdleCheck | None,
         headers: Callable[[], str],
-    ) -> AsyncGenerator[Message, None]:
+    ) -> AsyncGenerator[Message]:
         backoff = Backoff()
         timeline = self.pin.timeline
         foreign: dict[Pool, Fault] = {}

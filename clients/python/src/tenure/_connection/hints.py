@@ -3,8 +3,6 @@
 No other module decides on a retry by a code or a text. clients/conformance/retries.json has the samples.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

@@ -1,12 +1,10 @@
 """The IP addresses of an endpoint, each of which may lead to another member."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress
-from collections.abc import Coroutine
-from typing import Any, Callable
+from collections.abc import Callable, Coroutine
+from typing import Any
 
 from .http import NotConnected, resolve
 from .options import Address

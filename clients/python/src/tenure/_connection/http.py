@@ -1,7 +1,5 @@
 """HTTP/1.1 connections for many small requests. The standard library has none for asyncio."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
@@ -119,7 +117,7 @@ async def resolve(host: str, may_block: bool = True) -> list[str]:
     try:
         _threads.start_native("tenure-dns", look_up)
     except RuntimeError:
-        # Python 3.12 starts no threads during exit.
+        # The process is at its limit of threads, or the interpreter is finalizing.
         if may_block:
             look_up()
         done.set("no thread can be started")

@@ -1,9 +1,6 @@
 """The members that a client can reach: one for each IP address of each endpoint."""
 
-from __future__ import annotations
-
-from collections.abc import Container
-from typing import Callable
+from collections.abc import Callable, Container
 
 from .. import _clock
 from .._callbacks import log

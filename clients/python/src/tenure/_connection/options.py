@@ -1,7 +1,5 @@
 """How to reach a cluster: addresses, TLS and credentials."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import os
@@ -16,8 +14,6 @@ _PORT = 2379
 #: Any other scheme is refused, as a misspelled `https` must not mean clear text.
 _SCHEMES = ("https", "http", "tcp", "grpc", "etcd", "tenure")
 _SOCKET_SCHEMES = ("unix:", "unixs:")
-#: `ssl.VERIFY_X509_PARTIAL_CHAIN`, which has that name only since Python 3.10.
-_VERIFY_PARTIAL_CHAIN = 0x80000
 #: Seconds after which a request that may be retried goes to the next member.
 ATTEMPT_TIMEOUT = 3.0
 
@@ -126,7 +122,7 @@ class Options:
             if self._context is None or versions != self._versions:
                 context = ssl.create_default_context(cafile=self._ca or None)
                 # As in etcd, an intermediate may be trusted, and a CA needs no key usage extension.
-                context.verify_flags |= _VERIFY_PARTIAL_CHAIN
+                context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
                 context.verify_flags &= ~ssl.VERIFY_X509_STRICT
                 if self._cert:
                     context.load_cert_chain(self._cert, self._key or None)

@@ -3,13 +3,11 @@
 No grant may depend on them, because the server's clock runs on.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading
 import time
-from typing import Callable
+from collections.abc import Callable
 
 from .. import _clock
 from .._latch import Latch

@@ -1,7 +1,5 @@
 """The connections to one member."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 

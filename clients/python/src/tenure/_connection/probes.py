@@ -1,7 +1,5 @@
 """Probes: calls that a member answers from memory. They affect no login, pin or connection state."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from typing import NamedTuple
@@ -50,7 +48,7 @@ async def probe(member: Pool, timeline: Timeline) -> Probed:
             sent = _clock.now()
             status = await connection.send(encode(member, timeline, "/v1/members/probe", {}, ""))
             body = await connection.read_all()
-    except (NotConnected, Broken):
+    except NotConnected, Broken:
         return Probed()
 
     try:

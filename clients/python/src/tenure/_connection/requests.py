@@ -1,7 +1,5 @@
 """Encodes requests."""
 
-from __future__ import annotations
-
 import json
 
 from .pool import Pool

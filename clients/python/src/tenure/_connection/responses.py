@@ -1,7 +1,5 @@
 """Decodes responses, and classifies failures by whether a retry can help."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping
@@ -79,7 +77,7 @@ def decode(status: int, headers: Mapping[str, str], body: bytes, *, has_header: 
     """Return a response or one message of a stream. Raise the error that it stands for, if any."""
     try:
         return _interpret(status, headers, body, has_header)
-    except (ValueError, TypeError, AttributeError, LookupError, OverflowError, RecursionError):
+    except ValueError, TypeError, AttributeError, LookupError, OverflowError, RecursionError:
         # No member sends such a body: it is not JSON, or its values have other types.
         raise _proxy_error(status, headers, body) from None
 

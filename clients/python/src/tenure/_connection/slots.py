@@ -1,10 +1,8 @@
 """Limits the number of concurrent calls.
 
-`asyncio.Semaphore` cannot do this: in Python 3.9 and 3.10, it can stay locked for good after a waiter
-was cancelled.
+Unlike with `asyncio.Semaphore`, a place in the queue is a latch, so a caller can wait for it and for
+other latches at once, without a task or a cancellation.
 """
-
-from __future__ import annotations
 
 from collections import OrderedDict
 

@@ -3,13 +3,11 @@
 "Cluster IDs" in docs/internals/holder-protocol.md has the rule.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math
-from collections.abc import Coroutine
-from typing import Any, Callable
+from collections.abc import Callable, Coroutine
+from typing import Any
 
 from .. import _clock
 from .._latch import Interrupted, Latch, unless
@@ -123,7 +121,7 @@ class SplitDetector:
         try:
             listed = (await self._call("/v3/cluster/member/list", {})).get("members", [])
             urls = [Address.parse(url) for member in listed for url in member.get("clientURLs", [])]
-        except (Error, ValueError):
+        except Error, ValueError:
             return False
 
         def is_listed(member: Pool) -> bool:

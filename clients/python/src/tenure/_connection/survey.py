@@ -3,8 +3,6 @@
 "The choice of a member" in docs/internals/holder-protocol.md has the rule.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 

@@ -3,8 +3,6 @@
 Every recovery draws a new cluster ID. Sessions, watches and logins belong to the ID that they began with.
 """
 
-from __future__ import annotations
-
 from .._callbacks import log
 from .._latch import Latch
 from .._warnings import warn

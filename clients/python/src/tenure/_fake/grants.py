@@ -1,7 +1,5 @@
 """Sessions, locks and elections of the fake server."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 from base64 import b64encode
@@ -72,8 +70,8 @@ class Grants(Keys):
         beats = [{"ttl": self._renew(one), "report": self._report(one)} for one in request["sessions"]]
         return {"beats": beats, "tracks_acquisitions": True}
 
-    async def _v1_sessions_follow(self, request: Message) -> AsyncGenerator[Message, None]:
-        async def follow() -> AsyncGenerator[Message, None]:
+    async def _v1_sessions_follow(self, request: Message) -> AsyncGenerator[Message]:
+        async def follow() -> AsyncGenerator[Message]:
             while request["session"] in self._sessions:
                 changed = self._changed
                 yield {"report": self._report(request["session"])}
@@ -181,7 +179,7 @@ class Grants(Keys):
     async def _v1_locks_acquire(self, request: Message) -> Message:
         wanted = [(self._locks.setdefault(spec["name"], _Queue()), spec) for spec in request["locks"]]
         places = self._join(request, request["owner_id"], wanted)
-        blocked = [spec["name"] for (_, spec), place in zip(wanted, places) if not place.token]
+        blocked = [spec["name"] for (_, spec), place in zip(wanted, places, strict=False) if not place.token]
         if not blocked:
             grants = [{"name": place.request["name"], **_grant(place)} for place in places]
             return {"outcome": "GRANTED", "grants": grants}
@@ -245,10 +243,10 @@ class Grants(Keys):
                 return {"outcome": "RESIGNED"}
         return {"outcome": "NOT_CURRENT"}
 
-    async def _v1_elections_observe(self, request: Message) -> AsyncGenerator[Message, None]:
+    async def _v1_elections_observe(self, request: Message) -> AsyncGenerator[Message]:
         queue = self._elections.setdefault(request["name"], _Queue())
 
-        async def follow() -> AsyncGenerator[Message, None]:
+        async def follow() -> AsyncGenerator[Message]:
             told: _Place | None = None
             is_first = True
             while True:

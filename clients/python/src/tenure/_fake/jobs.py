@@ -1,7 +1,5 @@
 """Scheduled jobs of the fake server: periods in UTC, and named slots."""
 
-from __future__ import annotations
-
 from .. import _clock
 from .._connection.responses import Message
 from .grants import Grants

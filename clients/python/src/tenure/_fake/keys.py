@@ -1,10 +1,8 @@
 """Keys, transactions and watches of the fake server."""
 
-from __future__ import annotations
-
 from base64 import b64decode, b64encode
-from collections.abc import AsyncGenerator
-from typing import Any, Callable
+from collections.abc import AsyncGenerator, Callable
+from typing import Any
 
 from .._connection.responses import Message
 from .._latch import Latch
@@ -118,10 +116,10 @@ class Keys:
         number = int(known[names[target]]) if known else 0
         return _compares(number, int(compare.get(names[target], 0)), compare.get("result", "EQUAL"))
 
-    async def _v3_watch(self, request: Message) -> AsyncGenerator[Message, None]:
+    async def _v3_watch(self, request: Message) -> AsyncGenerator[Message]:
         return self._watch(request["create_request"])
 
-    async def _watch(self, create: Message) -> AsyncGenerator[Message, None]:
+    async def _watch(self, create: Message) -> AsyncGenerator[Message]:
         start, place = int(create.get("start_revision", 0)) or self._revision + 1, 0
         yield {"created": True}
         while True:

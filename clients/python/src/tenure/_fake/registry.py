@@ -1,7 +1,5 @@
 """The service registry of the fake server."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 
 from .._connection.responses import Message
@@ -54,10 +52,10 @@ class Registry(Keys):
         self._notify()
         return {"outcome": "DEREGISTERED"}
 
-    async def _v1_registry_watch(self, request: Message) -> AsyncGenerator[Message, None]:
+    async def _v1_registry_watch(self, request: Message) -> AsyncGenerator[Message]:
         service = request["services"]["service"]
 
-        async def follow() -> AsyncGenerator[Message, None]:
+        async def follow() -> AsyncGenerator[Message]:
             told: list[Message] | None = None
             while True:
                 able = ("HEALTH_PASSING", "HEALTH_WARNING")

@@ -1,14 +1,12 @@
 """One request for a lock or term, from its first attempt until the server confirms its end."""
 
-from __future__ import annotations
-
 import abc
 import asyncio
 import contextlib
 import math
 import random
-from collections.abc import Coroutine, Iterable
-from typing import Any, Callable, TypeVar
+from collections.abc import Callable, Coroutine, Iterable
+from typing import Any
 
 from .. import _clock
 from .._callbacks import log, on_loop
@@ -293,7 +291,7 @@ class Acquisition(abc.ABC):
         while True:
             try:
                 return await self._end_in_any_state()
-            except (Lost, Stale):
+            except Lost, Stale:
                 return
             except Error as error:
                 log.warning("cannot release %s yet: %s", self.subject, error)
@@ -319,7 +317,7 @@ class Acquisition(abc.ABC):
 
         try:
             response = await self.cluster.call(path, request, wait=wait, sent=self._unanswered)
-        except (ClusterChanged, Untrusted):
+        except ClusterChanged, Untrusted:
             self.check()
             raise
         except (Unavailable, OutcomeUnknown) as error:
@@ -373,22 +371,19 @@ class Acquisition(abc.ABC):
         """React to a new request to release or hand over, after the listeners."""
 
 
-_Kind = TypeVar("_Kind", bound=Acquisition)
-
-
 def with_overrun(wait: float) -> float:
     """Return the seconds after which a wait with this limit is cut off."""
     return max(wait, _OVERRUN) + _OVERRUN
 
 
-async def acquire(
+async def acquire[Kind: Acquisition](
     scope: Scope,
-    create: Callable[[HolderSession], _Kind],
+    create: Callable[[HolderSession], Kind],
     ttl: int,
     wait: float | None,
     refusal: Latch,
     *stops: Latch,
-) -> _Kind:
+) -> Kind:
     """Return an acquisition with a valid grant. After any failure, nothing stays held or queued.
 
     Raise `Closed` once the scope is closed, or a shutdown sets `refusal`.

@@ -9,8 +9,6 @@ subtracts the possible clock drift, therefore always stops first.
                                                  end - 5 % drift - margin for stopping
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 #: The server's clock may run faster than this one by this share. Real clocks differ by less than 1/1000.

@@ -3,8 +3,6 @@
 docs/internals/holder-protocol.md specifies what this module and `acquisition` implement.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy
@@ -13,8 +11,8 @@ import os
 import secrets
 import socket
 import sys
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Callable
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING
 
 from .. import _clock, _loop
 from .._callbacks import log

@@ -1,15 +1,13 @@
 """What a client owns, separately for each event loop and process, and how all of it ends."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 import math
 import os
 import weakref
-from collections.abc import AsyncGenerator, Awaitable, Container, Coroutine
-from typing import Any, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Coroutine
+from typing import Any
 
 from .. import _clock
 from .._callbacks import log, on_loop
@@ -173,7 +171,7 @@ class Scope:
         if not self._is_loop_ending:
             await self.shutdown_hook.aclose()
 
-    async def _close_with_loop(self) -> AsyncGenerator[None, None]:
+    async def _close_with_loop(self) -> AsyncGenerator[None]:
         try:
             yield
         finally:

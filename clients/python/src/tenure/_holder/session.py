@@ -3,8 +3,6 @@
 A lease tells by this machine's clock when it must be treated as lost, whatever the network does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import os

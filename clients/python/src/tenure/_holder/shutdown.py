@@ -3,8 +3,6 @@
 "Shutting down" in docs/internals/holder-protocol.md specifies this module.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """Finds the address that an instance advertises if it is given no host."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import socket
@@ -60,7 +58,7 @@ async def _resolve(host: str) -> list[str]:
     """Return the addresses of a host, IPv4 first, or nothing after a failure."""
     try:
         found = await unless(resolve(host), timeout=_LOOKUP_TIMEOUT)
-    except (NotConnected, Interrupted):
+    except NotConnected, Interrupted:
         return []
     return sorted(found, key=lambda address: ":" in address)
 

@@ -1,9 +1,8 @@
 """Health checks of an instance by its own process."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import Any, Callable
+from collections.abc import Callable
+from typing import Any
 
 from .. import _clock
 from .._clock import Duration

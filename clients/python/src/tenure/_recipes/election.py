@@ -1,16 +1,14 @@
 """Elections: becomes a candidate, and leads for a term."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
 import math
 import secrets
 import socket
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, Callable
+from typing import Any
 
 from .. import _clock
 from .._callbacks import log
@@ -424,7 +422,7 @@ class _Campaign(Acquisition):
             await unless(report, self.session.loss)
         except Refused as error:
             log.warning("cannot report that the leader of %s is stopping: %s", self.subject, error)
-        except (Error, Interrupted):
+        except Error, Interrupted:
             # The term or the client has ended.
             pass
 

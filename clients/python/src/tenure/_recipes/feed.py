@@ -1,37 +1,34 @@
 """Watches and observers as asynchronous iterators that start when they are created."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import weakref
 from collections import deque
-from collections.abc import AsyncGenerator, Coroutine, Generator
-from typing import Any, Callable, Generic, TypeVar
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
+from typing import Any
 
 from .._connection.cluster import Cluster
 from .._holder.scope import Scopes, starting
 from .._latch import Latch, running_loop, schedule
 from ..errors import Closed, Error
 
-_Item = TypeVar("_Item")
 #: Number of unread items at which a feed stops reading from the server.
 _UNREAD_MAX = 64
 
 
-class Sink(Generic[_Item]):
+class Sink[Item]:
     """The buffer between a feed and the task that fills it."""
 
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
         #: Set by the task once it can miss nothing any more.
         self.started = Latch()
-        self.items: deque[_Item] = deque()
+        self.items: deque[Item] = deque()
         self.failure: BaseException | None = None
         self.readable = asyncio.Event()
         self.writable = asyncio.Event()
 
-    async def put(self, item: _Item) -> None:
+    async def put(self, item: Item) -> None:
         """Add an item, and wait until there is room for another."""
         self.items.append(item)
         self.readable.set()
@@ -46,24 +43,24 @@ class Sink(Generic[_Item]):
         self.readable.set()
 
 
-class Feed(AsyncGenerator[_Item, None]):
+class Feed[Item](AsyncGenerator[Item]):
     """A watch or an observer. It ends when it is closed or dropped.
 
     Cancelling a wait for the next item loses nothing. Errors are raised by the iteration.
     """
 
     def __init__(
-        self, scopes: Scopes, produce: Callable[[Cluster, Sink[_Item]], Coroutine[Any, Any, None]]
+        self, scopes: Scopes, produce: Callable[[Cluster, Sink[Item]], Coroutine[Any, Any, None]]
     ) -> None:
         self._scopes = scopes
         self._produce = produce
-        self._sink: Sink[_Item] | None = None
+        self._sink: Sink[Item] | None = None
         self._cancel: Callable[[], object] = lambda: None
         self._is_closed = False
         if running_loop() is not None:
             self._start()
 
-    def _start(self) -> Sink[_Item]:
+    def _start(self) -> Sink[Item]:
         if self._sink is not None:
             if self._sink.loop is not asyncio.get_running_loop():
                 raise Error("this watch belongs to another process or event loop; create a new one")
@@ -82,11 +79,11 @@ class Feed(AsyncGenerator[_Item, None]):
         sink.started.on_set(lambda _: timer.cancel())
         return sink
 
-    def __await__(self) -> Generator[Any, None, Feed[_Item]]:
+    def __await__(self) -> Generator[Any, None, Feed[Item]]:
         """Wait until the feed has started or failed, for at most the client's timeout."""
         return self.__aenter__().__await__()
 
-    async def __aenter__(self) -> Feed[_Item]:
+    async def __aenter__(self) -> Feed[Item]:
         started = self._start().started
         # The creator waits itself, so other calls need not.
         starting.pop(started, None)
@@ -96,7 +93,7 @@ class Feed(AsyncGenerator[_Item, None]):
     async def __aexit__(self, *_error: object) -> None:
         await self.aclose()
 
-    async def asend(self, value: None) -> _Item:
+    async def asend(self, value: None) -> Item:
         """Return the next item."""
         while not self._is_closed:
             sink = self._start()
@@ -109,13 +106,13 @@ class Feed(AsyncGenerator[_Item, None]):
             await sink.readable.wait()
         raise StopAsyncIteration
 
-    async def athrow(self, typ: Any, val: Any = None, tb: Any = None) -> _Item:
+    async def athrow(self, typ: Any, val: Any = None, tb: Any = None) -> Item:
         """End the feed and raise the exception. `aclose` uses this."""
         self._is_closed = True
         self._cancel()
         raise val or typ
 
-    def _put_back(self, item: _Item) -> None:
+    def _put_back(self, item: Item) -> None:
         sink = self._start()
         sink.items.appendleft(item)
         sink.readable.set()

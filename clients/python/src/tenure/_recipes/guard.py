@@ -1,7 +1,5 @@
 """The text form of guards: `KEY=TOKEN` with a percent-encoded key, several joined by commas."""
 
-from __future__ import annotations
-
 import re
 from base64 import b64encode
 from urllib.parse import unquote_to_bytes

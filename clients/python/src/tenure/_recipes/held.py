@@ -1,22 +1,18 @@
 """What locks and elections share while the holder's code runs."""
 
-from __future__ import annotations
-
 import abc
 import asyncio
 import contextlib
 import contextvars
 import sys
-from collections.abc import Iterable, Iterator
-from typing import Any, Callable, Generic, TypeVar
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, cast
 
 from .._holder.acquisition import Acquisition
 from .._holder.session import CLOSED, Session
 from .._latch import schedule
 from ..errors import Lost
 from .kv import Kv
-
-_Value = TypeVar("_Value")
 
 
 class _Loss:
@@ -61,7 +57,7 @@ class Held:
         """True after a loss or a request to stop. `await held.lost()` waits for that."""
         return _Loss(self._acquisition)
 
-    async def to_thread(self, function: Callable[..., _Value], /, *args: Any, **kwargs: Any) -> _Value:
+    async def to_thread[Value](self, function: Callable[..., Value], /, *args: Any, **kwargs: Any) -> Value:
         """Call a blocking function like `asyncio.to_thread`, and keep the grant until it has returned.
 
         A thread cannot be interrupted, so a cancellation takes effect only then. The function should call
@@ -71,7 +67,7 @@ class Held:
         acquisition = self._acquisition
         cancellation: asyncio.CancelledError | None = None
 
-        def call() -> _Value:
+        def call() -> Value:
             # The call may have waited for a free thread.
             if cancellation is not None:
                 raise RuntimeError("the function was not started")
@@ -117,7 +113,6 @@ class _Link:
 
 _innermost: contextvars.ContextVar[_Link | None] = contextvars.ContextVar("tenure", default=None)
 _active: dict[_Link, Block] = {}
-_Handle = TypeVar("_Handle")
 
 
 def _first_active(link: _Link | None) -> _Link | None:
@@ -171,8 +166,8 @@ class _TaskBlock(Block):
 
     def __init__(self, acquisition: Acquisition, handle: object) -> None:
         super().__init__(acquisition, handle)
-        self._task: Any = acquisition.runner
-        self._earlier_cancellations = self._task.cancelling() if hasattr(self._task, "cancelling") else 0
+        self._task = cast("asyncio.Task[Any]", acquisition.runner)
+        self._earlier_cancellations = self._task.cancelling() if self._task else 0
         self._was_cancelled = False
         self._unsubscribe = acquisition.stop_request.on_set(
             lambda _: schedule(acquisition.cluster.loop, self._cancel)
@@ -188,7 +183,7 @@ class _TaskBlock(Block):
         self._unsubscribe()
 
         is_only_cause = self._was_cancelled
-        if self._was_cancelled and hasattr(self._task, "uncancel"):
+        if self._was_cancelled:
             is_only_cause = self._task.uncancel() <= self._earlier_cancellations
 
         super().leave(error)
@@ -218,7 +213,7 @@ def enclosing(runner: object = None) -> Iterable[Acquisition]:
     return _Around(runner)
 
 
-def innermost(kind: type[_Handle]) -> _Handle:
+def innermost[Handle](kind: type[Handle]) -> Handle:
     """Return the handle of the innermost block of this kind."""
     for block in _walk(_innermost.get()):
         if isinstance(block.handle, kind):
@@ -250,22 +245,17 @@ def find_block(entered: list[Block], runner: object, began: Block | None = None)
     return (found or entered)[-1]
 
 
-_Grant = TypeVar("_Grant", bound=Held)
-
-
-class Holding(abc.ABC, Generic[_Grant]):
+class Holding[Grant: Held](abc.ABC):
     """Holds a grant during an `async with` block. Each task that enters gets a grant of its own."""
 
     def __init__(self) -> None:
         self._entered: list[Block] = []
 
     @abc.abstractmethod
-    async def _request_grant(self, around: Any, caller: object) -> _Grant:
+    async def _request_grant(self, around: Any, caller: object) -> Grant:
         """Wait for a grant for the thread or task `caller`, inside the blocks of the grants `around`."""
 
-    async def _acquire(
-        self, around: Iterable[Acquisition], caller: object, for_block: bool = False
-    ) -> _Grant:
+    async def _acquire(self, around: Iterable[Acquisition], caller: object, for_block: bool = False) -> Grant:
         """Wait for a grant, and record which code runs under it."""
         held = await self._request_grant(around, caller)
         held._acquisition.around = around
@@ -273,7 +263,7 @@ class Holding(abc.ABC, Generic[_Grant]):
         held._acquisition.runner = caller if for_block else None
         return held
 
-    async def __aenter__(self) -> _Grant:
+    async def __aenter__(self) -> Grant:
         task = asyncio.current_task()
         held = await self._acquire(enclosing(task), task, for_block=True)
         _TaskBlock(held._acquisition, held).enter(self._entered)

@@ -1,13 +1,11 @@
 """Keys and values. Works with every etcd v3 server."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from base64 import b64decode, b64encode
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Union
+from typing import Any
 
 from .._clock import Duration, whole_seconds
 from .._connection.backoff import despite_outage
@@ -21,7 +19,7 @@ from .feed import Feed, Sink
 from .guard import parse_guard
 
 #: Keys and values are bytes. Text stands for its UTF-8 form.
-Text = Union[str, bytes]
+Text = str | bytes
 #: Limits of one page of a list. The size of the values is estimated from the previous page.
 _PAGE_KEYS = 1_000
 _PAGE_BYTES = 4 << 20
@@ -152,7 +150,7 @@ class Get:
         return {"request_range": _range(self.key, self.prefix)}
 
 
-Operation = Union[Put, Delete, Get]
+Operation = Put | Delete | Get
 
 
 @dataclass(frozen=True)

@@ -1,16 +1,14 @@
 """Locks: acquires them, holds them while the holder's code runs, and releases them afterwards."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy
 import inspect
 import math
 import os
-from collections.abc import Awaitable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from datetime import datetime
-from typing import Callable, TypeVar, Union, cast
+from typing import cast
 
 from .. import _clock
 from .._callbacks import log
@@ -31,8 +29,7 @@ _FIRST_WAIT = 1.0
 #: Maximum number of such requests per session. Other waiters need no connection at all.
 _WAITING_CALLS_MAX = 8
 
-Names = Union[str, Sequence[str]]
-_Value = TypeVar("_Value")
+Names = str | Sequence[str]
 
 
 class Locked(Held):
@@ -102,16 +99,16 @@ class Lock(Holding[Locked]):
         task = asyncio.current_task()
         return await self._acquire(enclosing(task), task)
 
-    async def once(
+    async def once[Value](
         self,
-        function: Callable[[Locked, Run], Awaitable[_Value]],
+        function: Callable[[Locked, Run], Awaitable[Value]],
         *,
         per: Duration | None = None,
         slot: float | datetime | None = None,
         retry: bool = False,
         time_zone: str | None = None,
         overdue_after: Duration | None = None,
-    ) -> OnceResult[_Value]:
+    ) -> OnceResult[Value]:
         """Run `function(held, run)` under the lock, unless any process has started this slot or a later one.
 
         The start is recorded in the key `once/NAME` first, so a crash can lose a run, but never repeats
@@ -148,7 +145,7 @@ class Lock(Holding[Locked]):
                     grant.check()
                     pending = function(held, job.run)
                     # A plain function has done its work by now.
-                    value = await pending if inspect.isawaitable(pending) else cast("_Value", pending)
+                    value = await pending if inspect.isawaitable(pending) else cast(Value, pending)
                     check_result(grant)
                 except GeneratorExit:
                     raise
@@ -158,7 +155,7 @@ class Lock(Holding[Locked]):
 
                 is_complete = True
                 await job.finish(grant, None)
-        except (Lost, Busy):
+        except Lost, Busy:
             # A loss while the result is recorded does not change the result.
             if not (is_complete or job.is_skipped):
                 raise

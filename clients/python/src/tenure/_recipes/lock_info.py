@@ -1,7 +1,5 @@
 """The state of a lock, as others see it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

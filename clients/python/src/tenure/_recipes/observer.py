@@ -1,7 +1,5 @@
 """Observes who leads an election."""
 
-from __future__ import annotations
-
 import functools
 from dataclasses import dataclass
 

@@ -1,19 +1,18 @@
 """Jobs that start at most once per slot. The server's Jobs service decides what is due."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect
+import itertools
 import math
 import os
 import signal
 import socket
 import traceback
-from collections.abc import Coroutine, Iterable, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from dataclasses import dataclass, replace
 from datetime import date, datetime
-from typing import Any, Callable, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from .. import _clock
 from .._callbacks import log
@@ -87,7 +86,7 @@ class Run:
 
 
 @dataclass(frozen=True)
-class OnceResult(Generic[_Value]):
+class OnceResult(Generic[_Value]):  # noqa: UP046 (griffe takes the new syntax for a removed base class)
     """The result of `Lock.once`."""
 
     #: This call ran the function. Otherwise it was skipped.
@@ -153,9 +152,9 @@ class Job:
             raise Closed
         return check
 
-    async def _within(
-        self, wait: float | None, read: Coroutine[Any, Any, _Value], *refusals: Latch
-    ) -> _Value:
+    async def _within[Value](
+        self, wait: float | None, read: Coroutine[Any, Any, Value], *refusals: Latch
+    ) -> Value:
         """Cut off a read soon after the wait limit, like the request for the lock."""
         try:
             return await unless(read, *refusals, timeout=math.inf if wait is None else with_overrun(wait))
@@ -165,7 +164,7 @@ class Job:
             cause = self._scopes.current().cluster.last_failure or "no response"
             raise Unavailable(f"cannot check job {self._name} within the wait limit: {cause}") from None
 
-    async def wait(self, waiter: Acquisition, request: Coroutine[Any, Any, _Value]) -> _Value:
+    async def wait[Value](self, waiter: Acquisition, request: Coroutine[Any, Any, Value]) -> Value:
         """Await the request for the lock. Set `is_skipped` and raise `Busy` as soon as the slot is done."""
         done = Latch()
         poll = waiter.cluster.spawn(self._poll(waiter, done))
@@ -336,7 +335,7 @@ def _is_from_signal_handler(error: BaseException) -> bool:
     handlers = [getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()]
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
 
-    for caller, frame in zip(frames, frames[1:]):
+    for caller, frame in itertools.pairwise(frames):
         # A handler that is wrapped, or no longer installed, still has the interrupted frame as an argument.
         names, variadic, _, values = inspect.getargvalues(frame)
         rest = values.get(variadic or "")

@@ -3,14 +3,12 @@
 "Live ranks" in docs/internals/holder-protocol.md specifies this module.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import math
 import operator
-from collections.abc import Awaitable
-from typing import Any, Callable, Optional, Union
+from collections.abc import Awaitable, Callable
+from typing import Any
 
 from .. import _clock
 from .._callbacks import log
@@ -21,8 +19,8 @@ from .._warnings import warn
 from .._worker import Worker
 from ..errors import Error
 
-RankFunction = Callable[[], Union[int, Awaitable[Optional[int]], None]]
-FinalRankFunction = Callable[[int], Union[int, Awaitable[Optional[int]], None]]
+RankFunction = Callable[[], int | Awaitable[int | None] | None]
+FinalRankFunction = Callable[[int], int | Awaitable[int | None] | None]
 
 #: Seconds that the function for a final rank may take.
 FINAL_READING_MAX = 60.0

@@ -1,7 +1,5 @@
 """The service registry: registers an instance and keeps it alive."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os
@@ -9,8 +7,8 @@ import random
 import secrets
 import socket
 import time
-from collections.abc import Coroutine, Mapping
-from typing import Any, Callable
+from collections.abc import Callable, Coroutine, Mapping
+from typing import Any
 
 from .. import _clock
 from .._callbacks import log, on_loop
@@ -85,7 +83,7 @@ class Registered:
         except asyncio.CancelledError:
             scope.cluster.spawn(best_effort(self._remove()))
             raise
-        except (ClusterChanged, Untrusted):
+        except ClusterChanged, Untrusted:
             raise
         except (Unavailable, OutcomeUnknown) as error:
             self._report(error)

@@ -1,8 +1,7 @@
 """Finds the instances of a service, and keeps them up to date."""
 
-from __future__ import annotations
-
 import asyncio
+import functools
 import itertools
 import os
 import random
@@ -113,17 +112,13 @@ class _Instances:
 
     def __init__(self, by_id: dict[str, Instance]) -> None:
         self.by_id = by_id
-        self._shares: tuple[list[Instance], list[int]] | None = None
 
-    @property
+    @functools.cached_property
     def shares(self) -> tuple[list[Instance], list[int]]:
         """The instances that receive traffic, and the running total of their weights."""
-        # Before Python 3.12, `cached_property` takes a lock, which a fork can leave locked.
-        if self._shares is None:
-            routable = list(self.by_id.values())
-            receivers = [instance for instance in routable if instance.weight > 0] or routable
-            self._shares = receivers, list(itertools.accumulate(max(one.weight, 1) for one in receivers))
-        return self._shares
+        routable = list(self.by_id.values())
+        receivers = [instance for instance in routable if instance.weight > 0] or routable
+        return receivers, list(itertools.accumulate(max(one.weight, 1) for one in receivers))
 
 
 class _View:

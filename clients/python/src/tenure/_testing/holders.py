@@ -1,7 +1,5 @@
 """Finds the holders in this process. Test servers tell them directly, as a test may block their loop."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from .._holder import scope

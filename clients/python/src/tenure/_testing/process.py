@@ -1,7 +1,5 @@
 """A `tenured` process with a temporary data directory. Neither outlives the process of the tests."""
 
-from __future__ import annotations
-
 import os
 import platform
 import shutil

@@ -1,14 +1,12 @@
 """A real server for the tests of applications."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from http.client import HTTPConnection
-from typing import Any, Callable
+from typing import Any
 from unittest import mock
 
 from .._blocking import Client
