@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Checks the TypeScript library and its benchmark: types, format, linters, the interface of the
-# latest release, and tests against three members with faults. Needs Node.js 20.19 or later.
+# latest release, and tests against three members with faults. Needs Node.js 26 or later.
 #
 #   node.sh [--long] [SERVER]    --long adds the installed tarball: a failover, Jest and NestJS
 set -euo pipefail

@@ -1,11 +1,11 @@
 // Text for logs and for the server's records.
 
-import { inspect, types } from "node:util";
+import { inspect } from "node:util";
 
 /** Returns the message of any thrown value. */
 export function describe(error: unknown): string {
   // In Jest's sandbox, Node's own errors are not instances of `Error`.
-  return error instanceof Error || types.isNativeError(error) ? error.message || error.name : inspect(error);
+  return error instanceof Error || Error.isError(error) ? error.message || error.name : inspect(error);
 }
 
 /** Returns valid Unicode of at most 256 bytes, the server's limit for labels and notes. */

@@ -12,7 +12,6 @@ import {
   UntrustedError,
 } from "../errors.js";
 import { isStopped, join, Latch, type Stops, throwIfStopped, waitAny } from "../latch.js";
-import { merge } from "../merge.js";
 import { Chooser } from "./chooser.js";
 import type { Limits, Member } from "./member.js";
 import { Members } from "./members.js";
@@ -132,7 +131,7 @@ export class Cluster {
 
       settled.onSet(this.chooser.watch(member, Boolean(attempt.stream)));
       if (!attempt.atMostOnce && !attempt.stream) settled.onSet(member.silent.onSet(repeat));
-      const first = this.#attemptAt<T>(member, path, request, merge(attempt, { giveUp, stops }));
+      const first = this.#attemptAt<T>(member, path, request, { ...attempt, giveUp, stops });
       first.then(resolve, (error: unknown) => isRepeated || reject(error));
     }).finally(() => settled.set());
   }
@@ -145,7 +144,7 @@ export class Cluster {
 
     try {
       if (this.settings.credentials) login ??= await this.#awaitLogin(member, timeline, attempt);
-      const limits = merge(attempt, { giveUp: attempt.giveUp + preparation.busyMs });
+      const limits = { ...attempt, giveUp: attempt.giveUp + preparation.busyMs };
       const sent = new Stopwatch();
       const response = await this.#exchange(member, timeline, path, request, { ...login }, limits);
 
@@ -221,7 +220,7 @@ export class Cluster {
 
       try {
         const timeoutMs = options.atMostOnce ? Infinity : this.#attemptTimeout(rounds);
-        return await this.attempt<T>(path, request, merge(options, { giveUp, timeoutMs, stops, faults }));
+        return await this.attempt<T>(path, request, { ...options, giveUp, timeoutMs, stops, faults });
       } catch (error) {
         if (!(error instanceof Fault)) throw error;
         throwIfStopped(stops);

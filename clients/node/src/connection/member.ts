@@ -6,7 +6,6 @@ import tls from "node:tls";
 
 import { afterReading, now, Stopwatch } from "../clock.js";
 import { Latch, onAny, type Stops, throwIfStopped } from "../latch.js";
-import { merge } from "../merge.js";
 import { authority, type Endpoint } from "./endpoint.js";
 import { Fault, type Reply } from "./response.js";
 import type { Settings } from "./settings.js";
@@ -69,7 +68,7 @@ export class Member {
   async send(exchange: Exchange): Promise<Reply> {
     const { path, giveUp, stops, stream } = exchange;
     throwIfStopped(stops);
-    const headers = merge(exchange.headers, { host: this.name, ...HEADERS });
+    const headers = { ...exchange.headers, host: this.name, ...HEADERS };
     const request = http.request({ agent: this.#agent, method: "POST", path, headers });
     const stopwatch = new Stopwatch();
     let isSent = false;

@@ -6,7 +6,6 @@ import { ATTEMPT_MS } from "../connection/cluster.js";
 import { type Message, revisionOf } from "../connection/response.js";
 import { BusyError, isOutage, isRefusal, LostError, lostWithoutStack } from "../errors.js";
 import { Latch, onAny, type Stops, throwIfStopped, waitAny } from "../latch.js";
-import { merge } from "../merge.js";
 import { describe } from "../text.js";
 import type { Grace } from "./grace.js";
 import type { LiveRank, Reading } from "./rank.js";
@@ -254,7 +253,7 @@ export class Acquisition {
 
     // Unlike EndAcquisitions, releases run concurrently.
     if (isHeld && claim.kind === "lock") {
-      const request = merge(this.#identity, { name: claim.name, token: String(token) });
+      const request = { ...this.#identity, name: claim.name, token: String(token) };
       const response = await session.release<Response>("/v1/locks/release", request).catch(() => undefined);
       if (response?.outcome === "RELEASED") return this.ended.set();
     }

@@ -13,7 +13,7 @@ interface Scope {
   readonly origin?: number;
 }
 
-/** All clients share it, because each instance slows down every promise of the process. */
+/** All clients share it: with --no-async-context-frame, each instance slows down every promise. */
 const storage = new AsyncLocalStorage<readonly Scope[]>();
 
 /** Returns the unreleased grants around the current code, optionally of one kind of scope. */
@@ -37,7 +37,7 @@ export function enterScope(): Scope {
 function currentScopes(): Scope[] {
   const current = executionAsyncId();
   return (storage.getStore() ?? []).filter(({ granted, origin }) => {
-    // Before Node 24, a handle's scope also reaches the later callbacks of its timer or socket.
+    // With --no-async-context-frame, a handle's scope also reaches the later callbacks of its timer or socket.
     const isLaterCallback = current !== 0 && origin === current;
     return granted && !granted.stopped.isSet && !isLaterCallback;
   });

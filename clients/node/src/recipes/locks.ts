@@ -70,7 +70,7 @@ export class Locks {
     return this.#acquire(name, options, async (granted) => (granted ? runUnder(granted, work) : work(null)));
   }
 
-  /** Returns a lock that the caller must release. Before Node 24, `await using` needs a compiler. */
+  /** Returns a lock that the caller must release. */
   acquire(name: string, options?: Waiting): Promise<Held>;
   acquire(name: string, options: LockOptions): Promise<Held | null>;
   async acquire(name: string, options: LockOptions = {}, ...extra: never[]): Promise<Held | null> {

@@ -9,7 +9,7 @@ import { connect, execute, post, until } from "../fixture.js";
 import { eventsIn, install } from "./install.js";
 
 const RESTARTS = 20;
-const NEST = ["@nestjs/common@12.7.2", "@nestjs/core@12.7.0", "@nestjs/schedule@12.0.4"];
+const NEST = ["@nestjs/common@12.9.0", "@nestjs/core@12.9.0", "@nestjs/schedule@12.0.5"];
 
 test("Jest runs an application's tests with its defaults", async (t) => {
   const cwd = await install(t, "applications/locks.test.cjs", "jest@30.5.2");

@@ -18,7 +18,7 @@ export async function install(t: TestContext, file: string, ...packages: string[
   if (!file.endsWith(".ts")) return cwd;
 
   // Compiling there checks the package's declarations too.
-  const flags = "--strict --module nodenext --target es2022 --types node".split(" ");
+  const flags = "--strict --module nodenext --target es2025 --types node".split(" ");
   flags.push("--experimentalDecorators", "--emitDecoratorMetadata");
   flags.push("--typeRoots", `${ROOT}/node_modules/@types`);
   await execute(`${ROOT}/node_modules/.bin/tsc`, [...flags, basename(file)], { cwd });
