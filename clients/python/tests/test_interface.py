@@ -70,3 +70,19 @@ def test_run_pauses_after_a_term_that_ended_at_once(server, fake, monkeypatch, i
     with pytest.raises(ZeroDivisionError):
         asyncio.run(election.run(lead)) if is_async else election.run(lead)
     assert starts[1] - starts[0] > 0.25
+
+
+def test_a_function_may_be_annotated_with_names_that_only_type_checkers_import(server, fake):
+    def job(first: NotImported, second: NotImported) -> NotImported:  # noqa: F821
+        return "done"
+
+    async def async_job(first: NotImported) -> NotImported:  # noqa: F821
+        return "done"
+
+    async def main():
+        async with aio.Client(server.endpoint) as db:
+            return await db.locked("c/{first}")(async_job)(1)
+
+    assert fake.lock("a").once(job, per=3600).value == "done"
+    assert fake.locked("b/{first}")(job)(1, 2) == "done"
+    assert asyncio.run(main()) == "done"

@@ -9,6 +9,7 @@ import asyncio
 import functools
 import inspect
 import math
+from annotationlib import Format
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, cast
 
@@ -266,6 +267,7 @@ def name_for(
     name: str, function: Callable[..., object], args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> str:
     """Insert the arguments of a call into the name of its lock."""
-    bound = inspect.signature(function).bind(*args, **kwargs)
+    # Annotations may use names that only type checkers import.
+    bound = inspect.signature(function, annotation_format=Format.FORWARDREF).bind(*args, **kwargs)
     bound.apply_defaults()
     return name.format(**bound.arguments)

@@ -9,6 +9,7 @@ import os
 import signal
 import socket
 import traceback
+from annotationlib import Format
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from dataclasses import dataclass, replace
 from datetime import date, datetime
@@ -299,7 +300,9 @@ def check_function(function: Callable[..., object], *, may_be_async: bool) -> No
             raise TypeError(f"the blocking client cannot run the coroutine {function!r}; use tenure.aio")
 
     try:
-        inspect.signature(function, follow_wrapped=False).bind(None, None)
+        # Annotations may use names that only type checkers import.
+        signature = inspect.signature(function, follow_wrapped=False, annotation_format=Format.FORWARDREF)
+        signature.bind(None, None)
     except ValueError:
         # Some built-in functions have no signature.
         pass
