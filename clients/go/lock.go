@@ -64,7 +64,7 @@ func Permits(permits, of uint32) LockOption {
 // Delay gives the lock to others only after this time if its holder is lost. It is rounded up to
 // whole seconds.
 func Delay(delay time.Duration) LockOption {
-	return func(l *Lock) { l.delay = proto.Int64(roundUp(delay, time.Second)) }
+	return func(l *Lock) { l.delay = new(roundUp(delay, time.Second)) }
 }
 
 // Label adds a label for people who look at the lock.
@@ -276,7 +276,7 @@ var encodedProcessLabels = sync.OnceValue(func() []byte {
 func awaitGrants(ctx context.Context, a *acquisition, in *wire.AcquireLockRequest, giveUp moment) ([]*wire.LockGrant, error) {
 	out := &wire.AcquireLockResponse{}
 	request := call{method: "/tenure.v1.Locks/Acquire", in: in, out: out, trace: &a.attempts}
-	in.WaitMs = proto.Int64(0)
+	in.WaitMs = new(int64(0))
 	// A broken connection must not cost the place in the queue.
 	if in.KeepPlace = giveUp.until() > 0; in.KeepPlace {
 		in.HasDeadline = giveUp != never
@@ -284,7 +284,7 @@ func awaitGrants(ctx context.Context, a *acquisition, in *wire.AcquireLockReques
 		request.wait = func() time.Duration {
 			span := min(max(giveUp.until(), time.Millisecond), waitAtOnce)
 			if millis := roundUp(span, time.Millisecond); millis != in.GetWaitMs() {
-				in.WaitMs = proto.Int64(millis)
+				in.WaitMs = new(millis)
 			}
 			return span
 		}

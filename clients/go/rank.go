@@ -11,8 +11,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
 	wire "example.org/tenure.git/clients/go/internal/wire/tenure"
 )
 
@@ -239,10 +237,10 @@ func (r *liveRank) call(ctx context.Context, function rankFunction, limit time.D
 func (r *liveRank) send(ctx context.Context, session *Session, id string, latest reading, endedEpoch *int64) {
 	in := &wire.UpdateCandidateRequest{
 		Name: r.election.name, SessionId: session.id, CandidateId: id,
-		Seq: updateSequence.Add(1), Ineligible: proto.Bool(!latest.isEligible), EndedEpoch: endedEpoch,
+		Seq: updateSequence.Add(1), Ineligible: new(!latest.isEligible), EndedEpoch: endedEpoch,
 	}
 	if latest.isEligible {
-		in.Rank = proto.Int64(latest.rank)
+		in.Rank = new(latest.rank)
 	}
 
 	out := &wire.UpdateCandidateResponse{}

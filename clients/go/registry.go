@@ -13,7 +13,6 @@ import (
 	"time"
 
 	"google.golang.org/grpc/codes"
-	"google.golang.org/protobuf/proto"
 
 	wire "example.org/tenure.git/clients/go/internal/wire/tenure"
 )
@@ -107,7 +106,7 @@ func (c *Client) Register(ctx context.Context, instance Instance) (*Registered, 
 		registration.Machine = machine
 	}
 	if instance.Weight != 0 {
-		registration.Weight = proto.Uint32(instance.Weight)
+		registration.Weight = new(instance.Weight)
 	}
 	beating, stop := context.WithCancel(context.Background())
 	r := &Registered{

@@ -72,7 +72,7 @@ func TestPutGetDelete(t *testing.T) {
 
 func TestRanges(t *testing.T) {
 	client, ctx := connect(t)
-	for i := 0; i < 10; i++ {
+	for i := range 10 {
 		_, err := client.Put(ctx, fmt.Sprintf("range/%d", i), fmt.Sprint(9-i))
 		must(t, err)
 	}

@@ -49,20 +49,18 @@ func TestMutexExcludes(t *testing.T) {
 	client, ctx := connect(t)
 	counter := 0
 	var all sync.WaitGroup
-	for i := 0; i < 8; i++ {
+	for range 8 {
 		own := session(t, client)
-		all.Add(1)
-		go func() {
-			defer all.Done()
+		all.Go(func() {
 			locker := concurrency.NewLocker(own, "exclusion")
-			for i := 0; i < 5; i++ {
+			for range 5 {
 				locker.Lock()
 				seen := counter
 				time.Sleep(time.Millisecond)
 				counter = seen + 1
 				locker.Unlock()
 			}
-		}()
+		})
 	}
 	all.Wait()
 	same(t, counter, 40)
@@ -107,9 +105,7 @@ func TestSTM(t *testing.T) {
 		must(t, err)
 		var all sync.WaitGroup
 		for range 8 {
-			all.Add(1)
-			go func() {
-				defer all.Done()
+			all.Go(func() {
 				_, err := concurrency.NewSTM(client, func(stm concurrency.STM) error {
 					left := stm.Get(from)
 					stm.Put(from, left[1:])
@@ -119,7 +115,7 @@ func TestSTM(t *testing.T) {
 				if err != nil {
 					t.Error(err)
 				}
-			}()
+			})
 		}
 		all.Wait()
 		moved, err := client.Get(ctx, to)
