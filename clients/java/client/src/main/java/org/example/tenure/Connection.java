@@ -22,6 +22,7 @@ import org.apache.hc.core5.http.HttpStatus;
 import org.apache.hc.core5.http.config.Http1Config;
 import org.apache.hc.core5.http.impl.io.DefaultBHttpClientConnection;
 import org.apache.hc.core5.http.impl.io.DefaultHttpResponseParserFactory;
+import org.apache.hc.core5.io.CloseMode;
 
 /**
  * A blocking HTTP/1.1 connection. One thread uses it at a time, and any thread may close it.
@@ -41,7 +42,11 @@ final class Connection {
   private final Socket socket = new Socket(Proxy.NO_PROXY);
   private final DefaultBHttpClientConnection http =
       new DefaultBHttpClientConnection(
-          LIMITS, null, null, null, null, null, new DefaultHttpResponseParserFactory(LIMITS));
+          LIMITS, null, null, null, null, null, new DefaultHttpResponseParserFactory(LIMITS)) {
+        // HttpCore calls this when it cannot write a body, but the reason is still to be read.
+        @Override
+        public void close(CloseMode mode) {}
+      };
 
   /** The socket, or the TLS layer on it. */
   private Socket stream = socket;
