@@ -1,7 +1,7 @@
 # Tenure's image; docs/operations/installing.md explains its use. `docker build .` compiles both binaries.
 
 # An image of Debian with Rust, a C compiler and ca-certificates.
-ARG BUILD_IMAGE=rust:1.95.0-bookworm
+ARG BUILD_IMAGE=rust:1.100.1-bookworm
 # The stage that provides the image's files. The release selects `prebuilt`.
 ARG FILES=build
 

@@ -36,16 +36,16 @@ seed_target() {
   mkdir -p "$1.new/debug"
   # Cargo writes none if a release has created the folder.
   if [ -e "$binaries/../CACHEDIR.TAG" ]; then cp "$binaries/../CACHEDIR.TAG" "$1.new"; fi
-  (cd "$binaries" && tar --create --format=posix --exclude='*tenure*' .fingerprint build deps/lib* deps/*.d) |
+  (cd "$binaries" && tar --create --format=posix --exclude='*tenure*' build) |
     tar --extract --directory="$1.new/debug"
   mv "$1.new" "$1"
 }
 
 # Prints the `bin` folder of a cached virtual environment: python_tools NAME REQUIREMENT...
-# Other requirements get another environment.
+# Other requirements, or another Python, get another environment.
 python_tools() {
   local folder
-  folder="$cache/$1-$(cksum <<< "${*:2}" | cut -d ' ' -f 1)"
+  folder="$cache/$1-$(cksum <<< "$(python3 --version) ${*:2}" | cut -d ' ' -f 1)"
 
   # `set -e` does not apply in the command substitution that calls this function.
   if [ ! -e "$folder/complete" ]; then
@@ -57,7 +57,7 @@ python_tools() {
 }
 
 kubernetes_tools() {
-  python_tools kubernetes kubernetes==37.0.2 pyyaml==6.0.3
+  python_tools kubernetes kubernetes==37.0.3 pyyaml==6.0.5
 }
 
 packaging_tools() {

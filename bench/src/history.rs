@@ -2,7 +2,6 @@
 //! history. It uses only etcd's API, so that every server can be aged in the same way.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -77,7 +76,7 @@ impl History {
         &mut self,
         endpoint: &Endpoint,
         revision_bytes: u64,
-    ) -> Result<Infallible, Failure> {
+    ) -> Result<!, Failure> {
         let connection = Connection::open(endpoint).await?;
         let read = RangeRequest { key: "\0".into(), ..Default::default() };
         loop {

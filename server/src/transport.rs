@@ -41,7 +41,6 @@ mod turns;
 
 use std::any::Any;
 use std::cell::RefCell;
-use std::convert::Infallible;
 use std::error::Error;
 use std::future::Future;
 use std::io;
@@ -85,7 +84,7 @@ const HTTP1_READ_BYTES_MAX: usize = 24 << 10;
 
 /// A service that is always ready, and responds to every request, if only with an error status.
 pub trait HttpService<B>:
-    Service<Request<Body>, Response = Response<B>, Error = Infallible, Future: Send + 'static>
+    Service<Request<Body>, Response = Response<B>, Error = !, Future: Send + 'static>
     + Clone
     + Send
     + Sync
@@ -94,7 +93,7 @@ pub trait HttpService<B>:
 }
 
 impl<S, B> HttpService<B> for S where
-    S: Service<Request<Body>, Response = Response<B>, Error = Infallible, Future: Send + 'static>
+    S: Service<Request<Body>, Response = Response<B>, Error = !, Future: Send + 'static>
         + Clone
         + Send
         + Sync

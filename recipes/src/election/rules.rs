@@ -89,7 +89,7 @@ pub(super) fn resign(state: &State, request: &ElectionResignRequest) -> Verdict<
         Some(handover) if is_same_candidate(designated, handover_target) => {
             // With a quorum, it continues through the vacancy.
             let committed = HandoverChange::End(Phase::Committed, Reason::None);
-            (Some(committed).filter(|_| !state.policy.has_quorum()), handover.transfer_id.clone())
+            ((!state.policy.has_quorum()).then_some(committed), handover.transfer_id.clone())
         }
         Some(_) => (Some(aborted(Reason::Superseded)), String::new()),
     };

@@ -1,7 +1,6 @@
 //! Follows services: a snapshot, then every change, and a reset if changes were missed.
 //! The caller pulls; nothing runs between calls.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use prost::Message;
@@ -111,7 +110,7 @@ impl<P: Primitives> Follow<P> {
                         Ok(change) => {
                             let Ok(next) = view.advance(change.revision, |mirror| {
                                 mirror.update(&change);
-                                Ok::<(), Infallible>(())
+                                Ok::<(), !>(())
                             });
                             let instance_changes = view.state.differences(&next.state, &change);
                             *view = next;

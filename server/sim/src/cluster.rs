@@ -216,7 +216,7 @@ async fn run_client(handles: MemberHandles, number: usize, observations: Arc<Mut
     let grant = Request::Grant { lease: 0, ttl_s: TTL_S };
     let Outcome::Done(_, Response::Granted { lease, .. }) = send(grant).await else { return };
     let key = bytes::Bytes::from(format!("client {number}"));
-    for round in 0_u64.. {
+    for round in 0..u64::MAX {
         let value = bytes::Bytes::copy_from_slice(&round.to_be_bytes());
         send(Request::Put { key: key.clone(), value: value.clone(), lease }).await;
         let read = send(Request::Get { key: key.clone(), serializable: false }).await;

@@ -566,7 +566,7 @@ pub(super) fn suggest_flag(unknown: &str) -> Option<String> {
     }
 }
 
-fn parse_string(text: &str) -> Result<String, std::convert::Infallible> {
+fn parse_string(text: &str) -> Result<String, !> {
     Ok(text.to_owned())
 }
 

@@ -315,8 +315,12 @@ pub mod tests {
         let name = simple_dns::Name::new(name).unwrap();
         let mut packet = Packet::new_query(7);
         packet.questions.push(Question::new(name, QTYPE::TYPE(kind), CLASS::IN.into(), false));
-        *packet.opt_mut() =
-            udp_bytes.map(|udp_packet_size| OPT { opt_codes: Vec::new(), udp_packet_size, version: 0 });
+        *packet.opt_mut() = udp_bytes.map(|udp_packet_size| OPT {
+            opt_codes: Vec::new(),
+            udp_packet_size,
+            version: 0,
+            flags: 0,
+        });
         packet.build_bytes_vec().unwrap()
     }
 

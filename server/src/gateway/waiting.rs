@@ -4,7 +4,6 @@
 //! the node runs, and then by the real services. [`Gate`] holds all other requests, as the listen
 //! queue would, and refuses them once the member is blocked.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
@@ -50,10 +49,10 @@ pub struct Gate {
 
 impl Service<Request<Body>> for Gate {
     type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<Response<Body>, Infallible>;
+    type Error = !;
+    type Future = BoxFuture<Response<Body>, !>;
 
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), !>> {
         self.service.poll_ready(context)
     }
 
@@ -66,7 +65,7 @@ impl Service<Request<Body>> for Gate {
 }
 
 impl Gate {
-    async fn call_while_waiting(mut self, request: Request<Body>) -> Result<Response<Body>, Infallible> {
+    async fn call_while_waiting(mut self, request: Request<Body>) -> Result<Response<Body>, !> {
         // Only gRPC clients take a completed handshake as a sign that this member serves.
         let RequestOrigin { connection, .. } = request.extensions().get().cloned().unwrap_or_default();
         if !is_grpc(&request) {

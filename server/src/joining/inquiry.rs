@@ -1,7 +1,6 @@
 //! Queries the other members until a member without a cluster can decide what to do. The rules are
 //! in `tenure_data::founding`.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -153,7 +152,7 @@ impl Inquiry<'_> {
 
     /// Invites each member as soon as it listens. The queries alone would come too late, because a
     /// round waits for the slowest address.
-    async fn invite(&self, search: &Search) -> Infallible {
+    async fn invite(&self, search: &Search) -> ! {
         let invitations = search.invitees().map(async |address| {
             let urls = address.to_strings();
             while describe(&urls, search.request(address), self.net, self.timeout).await.is_err() {

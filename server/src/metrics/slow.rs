@@ -46,7 +46,7 @@ impl SlowLog {
         let next_ms = ms(now + LOG_INTERVAL);
 
         let advance_if_due = |until_ms| (now_ms >= until_ms).then_some(next_ms);
-        match self.silent_until_ms.fetch_update(Ordering::Relaxed, Ordering::Relaxed, advance_if_due) {
+        match self.silent_until_ms.try_update(Ordering::Relaxed, Ordering::Relaxed, advance_if_due) {
             Ok(_) => Some(self.suppressed.swap(0, Ordering::Relaxed)),
             Err(_) => {
                 self.suppressed.fetch_add(1, Ordering::Relaxed);

@@ -1,6 +1,5 @@
 //! The steps between the start of a node and its first client.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -104,7 +103,7 @@ impl Node {
     }
 
     /// Keeps the reason why this member does not serve up to date, until it is dropped.
-    pub async fn explain_wait(&self, identity: &Identity, inquiry: Inquiry<'_>) -> Infallible {
+    pub async fn explain_wait(&self, identity: &Identity, inquiry: Inquiry<'_>) -> ! {
         loop {
             let is_admitted = self.peers.incarnations().stage() == Stage::Admitted;
             let has_leader = self.consensus.leadership().borrow().leader.is_some();

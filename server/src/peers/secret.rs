@@ -4,7 +4,6 @@
 //! which go only to listed peer URLs. Its digest is public, so that a joining member can demand the
 //! secret before it has any data. `Describe` stays open, because callers without a cluster need it.
 
-use std::convert::Infallible;
 use std::sync::OnceLock;
 use std::task::{Context, Poll};
 
@@ -96,10 +95,10 @@ pub(super) struct Guarded {
 
 impl Service<Request<Body>> for Guarded {
     type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<Response<Body>, Infallible>;
+    type Error = !;
+    type Future = BoxFuture<Response<Body>, !>;
 
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), !>> {
         self.services.poll_ready(context)
     }
 

@@ -2,7 +2,6 @@
 //! else receives a [`Rng`].
 
 use std::cell::RefCell;
-use std::convert::Infallible;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use rand::rngs::StdRng;
@@ -95,17 +94,17 @@ pub fn seed_thread(seed: u64) {
 pub struct ThreadRng;
 
 impl TryRng for ThreadRng {
-    type Error = Infallible;
+    type Error = !;
 
-    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
+    fn try_next_u32(&mut self) -> Result<u32, !> {
         Ok(self.with_rng(|rng| rng.next_u32()))
     }
 
-    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
+    fn try_next_u64(&mut self) -> Result<u64, !> {
         Ok(self.with_rng(|rng| rng.next_u64()))
     }
 
-    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
+    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), !> {
         self.with_rng(|rng| rng.fill_bytes(bytes));
         Ok(())
     }

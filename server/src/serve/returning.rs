@@ -1,7 +1,6 @@
 //! Keeps a copied data directory, or one of a replaced cluster, from starting. The rules are in
 //! `tenure_data::returning`. The finding is stored, because the other side may be down next time.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use tenure_data::data_dir::{Identity, Marker};
@@ -59,7 +58,7 @@ impl Startup<'_> {
 
     /// Reports an original that starts after this copy. This member keeps serving: it may have moved
     /// long ago, and stopping it would leave only the outdated data of its former host.
-    pub(super) async fn watch_for_original(&self, node: &Node) -> Infallible {
+    pub(super) async fn watch_for_original(&self, node: &Node) -> ! {
         let member = node.peers.local_id();
         let mut pause = self.config.raft.election_timeout;
 

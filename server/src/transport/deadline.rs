@@ -1,7 +1,6 @@
 //! Enforces the deadline that a gRPC client sends with a call (`grpc-timeout`). Once it has passed,
 //! work on the response stops, and the client gets etcd's error.
 
-use std::convert::Infallible;
 use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -38,13 +37,13 @@ pub struct Deadline<S> {
 
 impl<S> Service<Request<Body>> for Deadline<S>
 where
-    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Unpin>,
+    S: Service<Request<Body>, Response = Response<Body>, Error = !, Future: Unpin>,
 {
     type Response = Response<Body>;
-    type Error = Infallible;
+    type Error = !;
     type Future = ResponseFuture<S::Future>;
 
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), !>> {
         self.service.poll_ready(context)
     }
 
@@ -62,7 +61,7 @@ pub struct ResponseFuture<F> {
 
 impl<F> Future for ResponseFuture<F>
 where
-    F: Future<Output = Result<Response<Body>, Infallible>> + Unpin,
+    F: Future<Output = Result<Response<Body>, !>> + Unpin,
 {
     type Output = F::Output;
 
@@ -158,10 +157,10 @@ mod tests {
 
         impl Service<Request<Body>> for Never {
             type Response = Response<Body>;
-            type Error = Infallible;
-            type Future = std::future::Pending<Result<Response<Body>, Infallible>>;
+            type Error = !;
+            type Future = std::future::Pending<Result<Response<Body>, !>>;
 
-            fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+            fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
                 Poll::Ready(Ok(()))
             }
 

@@ -1,6 +1,5 @@
 //! Passes each gRPC request to the service that its path names.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
@@ -19,7 +18,7 @@ pub struct ServiceEntry {
     call: Box<Handler>,
 }
 
-pub(super) type Handler = dyn Fn(Request<Body>) -> BoxFuture<Response<Body>, Infallible> + Send + Sync;
+pub(super) type Handler = dyn Fn(Request<Body>) -> BoxFuture<Response<Body>, !> + Send + Sync;
 
 impl ServiceEntry {
     /// Wraps a tonic-generated service. Such services are always ready, so `poll_ready` is skipped.
@@ -28,8 +27,8 @@ impl ServiceEntry {
         S: Service<
                 Request<Body>,
                 Response = Response<Body>,
-                Error = Infallible,
-                Future = BoxFuture<Response<Body>, Infallible>,
+                Error = !,
+                Future = BoxFuture<Response<Body>, !>,
             > + NamedService
             + Clone
             + Send
@@ -42,7 +41,7 @@ impl ServiceEntry {
     /// Wraps a rarely used service, deferring `create` until the first request.
     pub fn lazy(name: &'static str, create: fn() -> ServiceEntry) -> ServiceEntry {
         let service = Arc::new(OnDemand::new(create));
-        let call = move |request| -> BoxFuture<Response<Body>, Infallible> {
+        let call = move |request| -> BoxFuture<Response<Body>, !> {
             let service = service.clone();
             Box::pin(async move {
                 let entry = service.get().await;
@@ -65,10 +64,10 @@ impl Services {
 
 impl Service<Request<Body>> for Services {
     type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<Response<Body>, Infallible>;
+    type Error = !;
+    type Future = BoxFuture<Response<Body>, !>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

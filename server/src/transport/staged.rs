@@ -1,7 +1,6 @@
 //! Lets a port respond before its services exist, and switches it to them without closing a
 //! connection.
 
-use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
@@ -25,7 +24,7 @@ impl Staged {
     where
         F: Future<Output = Response<Body>> + Send + 'static,
     {
-        let first = move |request| -> BoxFuture<Response<Body>, Infallible> {
+        let first = move |request| -> BoxFuture<Response<Body>, !> {
             let response = first(request);
             Box::pin(async move { Ok(response.await) })
         };
@@ -35,11 +34,7 @@ impl Staged {
     /// Passes all later requests to `service`, which must always be ready. Only the first call counts.
     pub fn advance<S>(&self, service: S)
     where
-        S: Service<Request<Body>, Future = BoxFuture<Response<Body>, Infallible>>
-            + Clone
-            + Send
-            + Sync
-            + 'static,
+        S: Service<Request<Body>, Future = BoxFuture<Response<Body>, !>> + Clone + Send + Sync + 'static,
     {
         self.0.second.get_or_init(|| Box::new(move |request| service.clone().call(request)));
     }
@@ -47,10 +42,10 @@ impl Staged {
 
 impl Service<Request<Body>> for Staged {
     type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<Response<Body>, Infallible>;
+    type Error = !;
+    type Future = BoxFuture<Response<Body>, !>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

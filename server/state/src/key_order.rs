@@ -108,7 +108,7 @@ impl KeyOrder {
         until: Option<RecordId>,
         direction: Direction,
     ) -> impl Iterator<Item = (&Key, u32)> {
-        let mut path = SmallVec::<[_; 6]>::new();
+        let mut path = SmallVec::<_, 6>::new();
         path.push(nodes_within(std::slice::from_ref(&self.root), bounds));
         let mut leaf = std::slice::Iter::<Entry>::default();
         let mut skips_deleted = false;

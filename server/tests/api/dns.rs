@@ -23,7 +23,7 @@ fn build_query(name: &str, kind: TYPE, udp_bytes: Option<u16>) -> Vec<u8> {
         false,
     ));
     *packet.opt_mut() =
-        udp_bytes.map(|udp_packet_size| OPT { opt_codes: Vec::new(), udp_packet_size, version: 0 });
+        udp_bytes.map(|udp_packet_size| OPT { opt_codes: Vec::new(), udp_packet_size, version: 0, flags: 0 });
     packet.build_bytes_vec().unwrap()
 }
 

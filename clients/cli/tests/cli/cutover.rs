@@ -227,7 +227,7 @@ async fn cutover_fails_while_the_source_is_being_written() {
     let target = Single::start(&[]);
     let mut client = source.client();
     let writer = tokio::spawn(async move {
-        for number in 0.. {
+        for number in 0..u64::MAX {
             client.put("counter", &number.to_string(), 0).await;
         }
     });

@@ -241,7 +241,7 @@ async fn write_keys(client: Client, acknowledged: watch::Sender<BTreeSet<String>
     let mut pace = tokio::time::interval(Duration::from_millis(50));
     pace.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
 
-    for number in 0.. {
+    for number in 0..u64::MAX {
         pace.tick().await;
         let key = format!("orders/{number}");
         if client.kv().put(&key, "placed").await.is_ok() {

@@ -79,12 +79,12 @@ fn binary_keys_and_values_round_trip() {
     let home = tempfile::tempdir().unwrap();
     let cluster = Cluster::start_ready(home.path(), 1, free_ports(1));
     let endpoint = cluster.endpoint(0);
-    let value: Vec<u8> = (0..=255).chain([b'\n']).collect();
+    let value: Vec<u8> = (0..=255).chain(*b"\n").collect();
     let key = b"/binary/\xff";
 
     run_with_bytes(&[b"put", key, b"-"], &endpoint, &value);
     assert_eq!(run_with_bytes(&[b"get", key, b"-o", b"raw"], &endpoint, b"").stdout, value);
-    let with_newline: Vec<u8> = value.iter().copied().chain([b'\n']).collect();
+    let with_newline: Vec<u8> = value.iter().copied().chain(*b"\n").collect();
     assert_eq!(run_with_bytes(&[b"get", key], &endpoint, b"").stdout, with_newline);
 
     let listed = run_with_bytes(&[b"get", b"/binary/", b"--prefix", b"-o", b"json"], &endpoint, b"").stdout;

@@ -1,6 +1,5 @@
 //! Probes members in the background, to leave a silent one and to find a faster one.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +29,7 @@ enum NoCost {
 
 impl Pool {
     /// Accompanies an attempt, and starts a check of its member if that stays silent.
-    pub async fn notice_silence(self: &Arc<Pool>, route: Route, sent: Moment, may_wait: bool) -> Infallible {
+    pub async fn notice_silence(self: &Arc<Pool>, route: Route, sent: Moment, may_wait: bool) -> ! {
         while let Some(due) = self.update_choice(route, |choice| choice.check_due(sent, may_wait))
             && Moment::now() < due
         {

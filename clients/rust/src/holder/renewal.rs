@@ -1,7 +1,6 @@
 //! The background task of a session: renews it, follows its reports, and ends acquisitions that the
 //! server still lists although they are finished.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -49,14 +48,14 @@ pub(crate) async fn maintain(session: Arc<SessionCore>) {
 }
 
 /// Renews the session about every third of its TTL, until the future is dropped.
-async fn renew(session: &SessionCore) -> Infallible {
+async fn renew(session: &SessionCore) -> ! {
     loop {
         let jitter = rand::random_range(0.0..1.0);
         sleep_until(session.deadline().renew_at(jitter)).await;
 
         // A lost session must expire, so it is not renewed.
         if session.check().is_err() {
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         }
         renew_once(session).await;
     }
@@ -174,7 +173,7 @@ fn record_session_end(session: &SessionCore, ended: &Ended) {
 
 /// Streams the session's reports from the server and applies them to the ledger. The stream is
 /// opened only once the session starts to acquire a lock or a term.
-async fn follow_reports(session: &SessionCore) -> Infallible {
+async fn follow_reports(session: &SessionCore) -> ! {
     session.needs_reports.notified().await;
     tokio::time::sleep(FOLLOW_DELAY).await;
 
@@ -204,7 +203,7 @@ async fn follow_reports(session: &SessionCore) -> Infallible {
 
 /// Ends acquisitions that this client has finished but the server still reports. They remain after
 /// a rejected release, or reappear when the cluster is restored from a backup.
-async fn sweep_leftovers(session: &SessionCore) -> Infallible {
+async fn sweep_leftovers(session: &SessionCore) -> ! {
     let mut swept_revision = 0;
     loop {
         // Each report is swept once, or again if ending its acquisitions failed.

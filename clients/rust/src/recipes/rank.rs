@@ -1,6 +1,5 @@
 //! A rank that follows the application; see "Live ranks" in `docs/internals/holder-protocol.md`.
 
-use std::convert::Infallible;
 use std::fmt::Display;
 use std::future::{Future, pending};
 use std::sync::Arc;
@@ -119,7 +118,7 @@ impl LiveRank {
         request: &CampaignRequest,
         period: Duration,
         final_rank: Option<&FinalRank>,
-    ) -> Infallible {
+    ) -> ! {
         let mut vacancies =
             Vacancies { observer: Some(Observer::new(client.clone(), &request.name, 0)), is_vacant: false };
         let mut sent = (!request.ineligible).then_some(request.rank);

@@ -80,7 +80,7 @@ pub(super) fn seal(
 ) -> u32 {
     debug_assert!(!bytes.is_empty() && bytes.len().is_multiple_of(SECTOR));
     let count = (bytes.len() / SECTOR) as u32;
-    for (position, sector) in (0..count).zip(bytes.chunks_exact_mut(SECTOR)) {
+    for (position, sector) in (0..count).zip(bytes.as_chunks_mut::<SECTOR>().0) {
         sector[4..8].copy_from_slice(&prev.to_le_bytes());
         sector[8..16].copy_from_slice(&batch.to_le_bytes());
         sector[16..20].copy_from_slice(&(count - 1 - position).to_le_bytes());

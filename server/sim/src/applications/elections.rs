@@ -1,6 +1,5 @@
 //! Campaigns for one term after another, with fixed or live ranks.
 
-use std::convert::Infallible;
 use std::ops::Range;
 
 use tenure_client::{Candidate, Error, Term};
@@ -106,7 +105,7 @@ async fn configure(context: &Context, election: &'static Election) -> Result<Can
     let context = context.clone();
     Ok(candidate.rank_with(move || {
         let is_eligible = context.is_calm() || !context.one_in(5);
-        std::future::ready(Ok::<_, Infallible>(is_eligible.then(|| context.below(4) as i64)))
+        std::future::ready(Ok::<_, !>(is_eligible.then(|| context.below(4) as i64)))
     }))
 }
 

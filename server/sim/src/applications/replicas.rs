@@ -2,7 +2,6 @@
 //! primary keeps writing, and the others keep following it, until their final readings.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 
 use tenure_client::Candidate;
 
@@ -108,7 +107,7 @@ pub fn with_ranks(
             context.pause(150).await;
             let rank = context.record().replicas.entry(election.name).or_default().rank(host, ended_epoch);
             context.pause(150).await;
-            Ok::<_, Infallible>(Some(rank))
+            Ok::<_, !>(Some(rank))
         }
     };
     candidate.final_rank_with(read.clone()).rank_with(move || read(0))

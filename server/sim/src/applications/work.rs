@@ -1,6 +1,5 @@
 //! The code that runs under a grant. It acts every few milliseconds, and writes under its guard.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -89,7 +88,7 @@ impl Work {
     }
 }
 
-async fn keep_writing(context: &Context, held: &Held) -> Infallible {
+async fn keep_writing(context: &Context, held: &Held) -> ! {
     loop {
         context.pause(600).await;
         write(context, held).await;

@@ -1,7 +1,6 @@
 //! The task that sends this member's proposals to the leader, which may be this member itself. It
 //! decides when and to which member; `PendingProposals` tracks the outcomes.
 
-use std::convert::Infallible;
 use std::error::Error;
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -91,7 +90,7 @@ impl Sender {
     /// Renewals and reads use a second connection, which is monitored with an idle stream. The
     /// leader can therefore take an open proposal stream to mean that both connections work.
     /// `is_retry` is true if an earlier attempt with this leader has failed.
-    async fn stay_connected(&self, leader_term: LeaderTerm, is_retry: bool) -> Result<Infallible, Status> {
+    async fn stay_connected(&self, leader_term: LeaderTerm, is_retry: bool) -> Result<!, Status> {
         // No request is ever sent. Holding `_open` keeps the idle stream open.
         let (_open, requests) = request_channel();
         let request = self.peers.request_to(leader_term.member, requests);
@@ -127,7 +126,7 @@ impl Sender {
 
     /// Sends proposals to a leader on another member until that fails. Also resends those that were
     /// lost on an earlier stream to the same leader.
-    async fn forward(&self, leader_term: LeaderTerm) -> Result<Infallible, Status> {
+    async fn forward(&self, leader_term: LeaderTerm) -> Result<!, Status> {
         let mut client = self.client(leader_term, Lane::Bulk)?;
         let unconfirmed = self.pending.sent_to(leader_term);
         let pending = self.pending.clone();
@@ -184,7 +183,7 @@ impl Sender {
     /// Waits until the log is applied up to `end`, then resends the `unconfirmed` proposals that
     /// are still pending, since they never reached the log. Never returns, so that the other
     /// branches of the caller's `select!` keep running.
-    async fn resend_lost(&self, unconfirmed: Vec<u64>, leader_term: LeaderTerm, end: u64) -> Infallible {
+    async fn resend_lost(&self, unconfirmed: Vec<u64>, leader_term: LeaderTerm, end: u64) -> ! {
         if !unconfirmed.is_empty() {
             // Once the log is applied up to `end`, the proposals that are still pending were lost.
             let is_applied = self.consensus.applied().wait_for(|index| *index >= end).await.is_ok();

@@ -91,7 +91,7 @@ pub(super) struct Planner {
     /// The transaction whose compares are being evaluated.
     undecided: Option<(TxnRequest, Comparison)>,
     /// The remaining operations of the chosen branches, the innermost last. Few are nested.
-    branches: SmallVec<[std::vec::IntoIter<RequestOp>; 1]>,
+    branches: SmallVec<std::vec::IntoIter<RequestOp>, 1>,
     actions: VecDeque<Action>,
 }
 

@@ -9,7 +9,7 @@ use crate::scan::Scan;
 
 pub(super) struct ResponseBuilder {
     /// The transactions that have begun and not ended, the innermost last.
-    open: SmallVec<[TxnResponse; 1]>,
+    open: SmallVec<TxnResponse, 1>,
     complete: Option<Response>,
     deferred: DeferredReads,
 }

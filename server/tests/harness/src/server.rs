@@ -61,17 +61,10 @@ impl Launch {
         }
 
         let test = std::env::current_exe().expect("cannot locate the test executable");
-        let path = test
-            .parent()
-            .and_then(Path::parent)
-            .expect("test binaries are in target/PROFILE/deps")
-            .join("tenured");
-        assert!(
-            path.is_file(),
-            "{} does not exist; build it with `cargo build --bin tenured`",
-            path.display()
-        );
-        path
+        test.ancestors()
+            .map(|folder| folder.join("tenured"))
+            .find(|path| path.is_file())
+            .expect("the server does not exist; build it with `cargo build --bin tenured`")
     }
 
     /// Describes a one-member cluster in `dir`, on free ports.

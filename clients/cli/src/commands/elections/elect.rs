@@ -1,7 +1,6 @@
 //! The subcommand `elect`, which runs a command while this process is the leader.
 
 use std::cell::Cell;
-use std::convert::Infallible;
 use std::ffi::OsString;
 use std::future::pending;
 use std::sync::Arc;
@@ -248,7 +247,7 @@ impl Elect {
         let command = Arc::new(RankCommand::new(script, self.ttl));
         let read = move |ended_epoch| {
             let command = command.clone();
-            async move { Ok::<_, Infallible>(command.read(ended_epoch).await) }
+            async move { Ok::<_, !>(command.read(ended_epoch).await) }
         };
         let read_final = read.clone();
         let candidate = candidate.rank_with(move || read(None));

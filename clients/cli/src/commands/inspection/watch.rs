@@ -3,7 +3,6 @@
 //! printed on its own line.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::ffi::{OsStr, OsString};
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
@@ -81,7 +80,7 @@ pub struct Watch {
 
 /// Warns while the cluster does not respond, because watches wait for it silently. The calls also make
 /// an idle client leave a member that hangs.
-async fn report_outages(client: &Client) -> Infallible {
+async fn report_outages(client: &Client) -> ! {
     let mut was_unavailable = false;
     loop {
         tokio::time::sleep(PROBE_INTERVAL).await;

@@ -2,7 +2,6 @@
 //! ahead. Nothing is drawn if standard error is not a terminal or if this process runs in the
 //! shell's background.
 
-use std::convert::Infallible;
 use std::io::IsTerminal;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Duration;
@@ -27,9 +26,9 @@ const CLEAR_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Shows the state of the lock for as long as the future is polled. `session` identifies this
 /// client's position in the queue.
-pub async fn show_progress(session: &ReplaceableSession, name: &str) -> Infallible {
+pub async fn show_progress(session: &ReplaceableSession, name: &str) -> ! {
     if !std::io::stderr().is_terminal() {
-        return std::future::pending().await;
+        std::future::pending::<!>().await;
     }
 
     let screen = Screen::start();
@@ -55,7 +54,7 @@ struct Screen {
     /// `None` while it is being dropped.
     texts: Option<SyncSender<Vec<String>>>,
     /// Disconnects once the drawing thread has cleared the lines.
-    cleared: Receiver<Infallible>,
+    cleared: Receiver<!>,
 }
 
 impl Screen {
