@@ -23,8 +23,11 @@ for file in "${python[@]}"; do
   # steps/python.sh checks these as packages, with their dependencies installed.
   case $file in clients/python/* | clients/conformance/*) continue ;; esac
 
-  ruff check --quiet --config clients/python/pyproject.toml "$file"
-  ruff format --quiet --diff --config clients/python/pyproject.toml "$file"
+  settings=(--quiet --config clients/python/pyproject.toml)
+  # These run in Debian's Python, which PostgreSQL's user can read.
+  if [[ $file == examples/patroni/* ]]; then settings+=(--target-version py311); fi
+  ruff check "${settings[@]}" "$file"
+  ruff format --diff "${settings[@]}" "$file"
 
   imports=clients/conformance
   if [[ $file == examples/postgres/* ]]; then imports=clients/python/src; fi

@@ -4,8 +4,6 @@
 quick.py CRATE [FILTER...]    CRATE is `recipes` or `tenure-recipes`, for example
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

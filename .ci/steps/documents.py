@@ -9,8 +9,6 @@ output must match too, except for the parts in VARYING. Every other block needs 
 that says how to run it, or why it cannot be run.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

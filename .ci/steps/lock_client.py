@@ -6,8 +6,6 @@
 documents.py runs this in the page's directory and network namespace, after it has saved the code.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -4,8 +4,6 @@
 bench/go/locks/driver.go describes the protocol.
 """
 
-from __future__ import annotations
-
 import importlib
 import sys
 import threading

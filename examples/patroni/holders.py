@@ -7,8 +7,8 @@
 import os
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
-from typing import Callable
 
 import tenure  # type: ignore[import-not-found]
 

@@ -281,7 +281,8 @@ class Holder(Program):
         environment = ["env", f"TTL={TTL}", f"PYTHONPATH={HERE}/../../clients/python/src", "TENURE_USER=app:app-password",
                        "TENURE_CACERT=../ca.crt", "TENURE_CERT=../patroni.crt", "TENURE_KEY=../patroni.key",
                        "TENURE_ENDPOINTS=" + ",".join(member.address for member in self.cluster.members)]
-        script = [sys.executable, HERE / "holders.py"]
+        # Patroni's Python may be too old for the library.
+        script = [shutil.which("python3"), HERE / "holders.py"]
         if self.client == "python":
             return [*environment, *script, self.kind, self.name]
 

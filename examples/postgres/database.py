@@ -1,7 +1,5 @@
 """Keeps PostgreSQL in one of three roles: detached, following or primary. Knows nothing of Tenure."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import re

@@ -4,8 +4,6 @@
 docs/elect-a-primary.md explains why no acknowledged transaction is lost.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import dataclasses

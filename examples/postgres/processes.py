@@ -1,7 +1,5 @@
 """Starts, configures and stops the processes of PostgreSQL. Knows nothing of roles or terms."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

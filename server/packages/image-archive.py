@@ -7,8 +7,6 @@ Docker before version 25 loads only its own format, and the usual converters to 
 check. This script keeps the image's configuration unchanged.
 """
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import io

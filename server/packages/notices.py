@@ -5,16 +5,13 @@ Run it on Debian after a change of the dependencies. It needs `cargo install car
 which takes several minutes to scan the sources of AWS-LC.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys
 import tempfile
+import tomllib
 from collections import defaultdict
 from pathlib import Path
-
-import tomllib
 
 ROOT = Path(__file__).resolve().parents[2]
 MANIFESTS = ["server/Cargo.toml", "clients/cli/Cargo.toml"]

@@ -6,16 +6,13 @@
 The links in the packages' READMEs become absolute there, because a registry shows only that one page.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 import shutil
 import subprocess
 import sys
-from pathlib import Path
-
 import tomllib
+from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 FOLDERS_WITH_READMES = ["clients", "server/packages/binaries"]

@@ -1,7 +1,5 @@
 """A Tenure cluster and the nodes of an example on loopback, and the means to break them."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil
@@ -11,7 +9,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import dns.exception
 import dns.resolver
@@ -25,10 +23,8 @@ LSN_BITS = 46
 PATIENCE_SECONDS = 120
 UNAVAILABLE = (psycopg.OperationalError, ConnectionError, TimeoutError)
 
-Value = TypeVar("Value")
 
-
-def wait_for(subject: str, condition: Callable[[], Value | None]) -> Value:
+def wait_for[Value](subject: str, condition: Callable[[], Value | None]) -> Value:
     """Return the first true value of `condition`. A database that is unavailable counts as false."""
     give_up = time.monotonic() + PATIENCE_SECONDS
     while time.monotonic() < give_up:

@@ -4,8 +4,6 @@ After each fault, there must be a primary with all standbys again, which the cli
 reaches. No acknowledged row may be lost, and two nodes may never acknowledge writes at once.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import shutil

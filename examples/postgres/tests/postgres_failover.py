@@ -1,7 +1,5 @@
 """The failure tests of the PostgreSQL example. .ci/steps/postgres.sh runs this."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time
@@ -52,7 +50,7 @@ class Postgres(Node):
         insert = "INSERT INTO written VALUES (%s) RETURNING pg_read_file('source')::int"
         try:
             return connection.execute(insert, (row_id,)).fetchone()[0]
-        except (psycopg.errors.ReadOnlySqlTransaction, psycopg.errors.UndefinedTable):
+        except psycopg.errors.ReadOnlySqlTransaction, psycopg.errors.UndefinedTable:
             # A standby may not have replayed the table yet.
             return None
 

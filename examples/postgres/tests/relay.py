@@ -1,7 +1,5 @@
 """Forwards a node's connections to the members, and can cut the node off from them."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading
@@ -19,7 +17,7 @@ class Relay:
 
         ports = free_ports(len(member_ports))
         self.endpoints = ",".join(f"127.0.0.1:{port}" for port in ports)
-        for port, member_port in zip(ports, member_ports):
+        for port, member_port in zip(ports, member_ports, strict=True):
             listener = socket.create_server(("127.0.0.1", port))
             threading.Thread(target=self.accept, args=(listener, member_port), daemon=True).start()
 

@@ -1,7 +1,5 @@
 """The faults that both the PostgreSQL and the Redis example must survive."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Clients that write all the time, and the checks of what the nodes have acknowledged to them."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import threading

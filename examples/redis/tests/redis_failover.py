@@ -1,7 +1,5 @@
 """The failure tests of the Redis example. `.ci/steps/postgres.sh --redis` runs this."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import socket

@@ -4,8 +4,6 @@ The result must not depend on how the network splits the bytes, and only the exc
 `Cluster` handles or documents may be raised.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os
@@ -94,7 +92,7 @@ def decode(status: int, body: bytes) -> None:
     cluster.pin = _timeline.Pin()
     try:
         message = cluster._decode(cluster.pin.timeline, status, {}, body)
-    except (_responses.Fault, errors.Error):
+    except _responses.Fault, errors.Error:
         return
     assert isinstance(message, dict)
 

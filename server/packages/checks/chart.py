@@ -3,8 +3,6 @@
 pods.py tests the rules that depend on an installed release.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tempfile

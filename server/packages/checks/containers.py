@@ -7,8 +7,6 @@ Uses whatever engine `docker` reaches, which needs Compose and the image busybox
 one of the page's names is in use there, and removes what it has created.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -8,8 +8,6 @@ The binaries must open a data directory of the latest release, and run a command
 Cargo compiles all dependencies again, unless CARGO_TARGET_DIR names a folder that has them.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import re

@@ -7,8 +7,6 @@ Two API servers share the members. One has no watch cache, so that the members a
 Needs openssl. After a failure, the logs and data stay in the folder that the message names.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools
@@ -310,7 +308,7 @@ class Load:
         before = counts()
         wait_until(
             "all clients have written",
-            lambda: all(now >= then + WRITES_MIN for now, then in zip(counts(), before)),
+            lambda: all(now >= then + WRITES_MIN for now, then in zip(counts(), before, strict=True)),
         )
 
     def _raise_failures(self) -> None:
@@ -346,7 +344,7 @@ def check_watch(watch: Watch, writers: list[Writer]) -> None:
     """Check that a watch reported each change once and in order, and no other."""
     subject = f"the watch at '{watch.server.name}'"
     changes = watch.changes()
-    for (earlier, _), (later, change) in zip(changes, changes[1:]):
+    for (earlier, _), (later, change) in itertools.pairwise(changes):
         require(earlier < later, f"{subject} reported {change} at revision {later}, after {earlier}")
 
     seen = Counter(change for _, change in changes if change.name != "last")
@@ -452,7 +450,7 @@ def check_leader_failure(members: Members, servers: list[ApiServer]) -> tuple[in
 
     # A watch that has reported this object has reported all earlier changes.
     servers[0].call("POST", CONFIG_MAPS, {"metadata": {"name": "last"}, "data": {"value": "last"}})
-    for watch, first_page in zip(watches, first_pages):
+    for watch, first_page in zip(watches, first_pages, strict=True):
         watch.wait_for("ADDED", "last")
         check_watch(watch, load.writers)
         check_pages(watch, first_page)
@@ -495,7 +493,7 @@ def check_same_data(members: Members) -> None:
         hashed = post(port, "/v3/maintenance/hashkv", {"revision": revision})
         states.append((keys, hashed["hash"], hashed["compact_revision"]))
 
-    for name, state in zip(members.names, states):
+    for name, state in zip(members.names, states, strict=True):
         require(state == states[0], f"{name} has other data than {members.names[0]} at revision {revision}")
     say(f"all members have the same {len(states[0][0])} keys and the same hash at revision {revision}")
 

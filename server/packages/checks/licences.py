@@ -4,8 +4,6 @@
 licences.py DIST
 """
 
-from __future__ import annotations
-
 import io
 import re
 import subprocess

@@ -5,8 +5,6 @@ It works in new namespaces of the given context, and deletes them. It needs kube
 on the PATH, volumes for about twenty claims, and 40 minutes.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools
@@ -261,7 +259,12 @@ def check_renewal(shell: Namespace) -> None:
     assert [shell.run(read(name)) for name in names] == before
 
     shell.run("change certificateRevision=2")
-    assert [shell.run(read(name)) == old for name, old in zip(names, before)] == [True, False, False, False]
+    assert [shell.run(read(name)) == old for name, old in zip(names, before, strict=True)] == [
+        True,
+        False,
+        False,
+        False,
+    ]
     crt = "kubectl get secret app-certificates -o jsonpath='{.data.app\\.crt}' | base64 -d"
     shell.wait(f"kubectl exec holders -- cat /etc/tenure/app.crt | cmp - <({crt})")
 

@@ -4,8 +4,6 @@
 publishing.py HOME VERSION
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -4,8 +4,6 @@ They are one HTTPS proxy that forwards nothing, so the real clients run with the
 Like the registries, they demand a token, and refuse a second upload of a package.
 """
 
-from __future__ import annotations
-
 import base64
 import email.parser
 import email.policy
@@ -17,10 +15,11 @@ import ssl
 import subprocess
 import uuid
 import zipfile
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from typing import Any, Callable
+from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
 DOMAINS = ["crates.io", "pypi.org", "npmjs.org", "sonatype.com", "ghcr.io", "github.com"]
@@ -320,7 +319,7 @@ class Handler(BaseHTTPRequestHandler):
         try:
             with self.server.tls.wrap_socket(self.connection, server_side=True) as connection:
                 Handler(connection, self.client_address, self.server)
-        except (ConnectionError, ssl.SSLEOFError):
+        except ConnectionError, ssl.SSLEOFError:
             pass  # The client was killed.
         self.close_connection = True
 

@@ -10,8 +10,6 @@ A server may have flags. This checks that the event history costs locks at most 
     speed.py tenure-bench 'tenured --event-history=false' tenured --workload lock --ratio-min 0.97
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -7,8 +7,6 @@ Each language gets an empty folder with only `dist` in it, and a PATH without `c
 section's test takes a lock, and loses it in an outage. The test frameworks come from their registries.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -20,7 +20,7 @@ def start_proxy(port: int, urls: list[str], cleanup: contextlib.ExitStack) -> No
         try:
             with urllib.request.urlopen(url, timeout=10) as response:
                 pages[url] = response.read()
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             pages[url] = b""
 
     class Proxy(BaseHTTPRequestHandler):

@@ -136,7 +136,7 @@ class Stage:
         self.start_member(number)
         self.members.wait()
 
-    def start_prometheus(self, alertmanager: int | None) -> "subprocess.Popen[bytes]":
+    def start_prometheus(self, alertmanager: int | None) -> subprocess.Popen[bytes]:
         rules = accelerate((ROOT / "grafana/rules.yml").read_text())
         if alertmanager is None:
             rules = re.sub(r"for: \d+s", "for: 0s", rules)

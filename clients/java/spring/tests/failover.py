@@ -4,8 +4,6 @@
 The example is built outside the checkout, from the jars that `mvn install` has installed.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os
@@ -22,6 +20,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "conformance"))
+
+import itertools
 
 from launcher import Members, free_ports, url
 
@@ -90,7 +90,7 @@ def read_runs(home: Path) -> list[Run]:
 
 
 def check(runs: list[Run], killed_ms: int) -> None:
-    for earlier, later in zip(runs, runs[1:]):
+    for earlier, later in itertools.pairwise(runs):
         assert (earlier.end_ms or killed_ms) <= later.start_ms, f"{earlier} overlaps {later}"
         assert earlier.token < later.token, f"the token of {later} did not grow"
 

@@ -4,8 +4,6 @@
 The application is built outside the checkout, from the jars that `mvn install` has installed.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import re

@@ -8,8 +8,6 @@
 5. The cluster recovers, and all instances go into maintenance. No client may reach them any more.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

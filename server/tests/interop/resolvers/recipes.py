@@ -3,8 +3,6 @@
 `run` starts this in its network namespace, beside a member, with a directory for temporary files.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """One run of the application: it reaches a row's state beside a rival, and is then shut down."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import socket

@@ -1,7 +1,5 @@
 """The situations in which a Spring application gets SIGTERM. Workers.java and Work.java create them."""
 
-from __future__ import annotations
-
 from dataclasses import KW_ONLY, dataclass
 
 THREADS = ("platform", "virtual")

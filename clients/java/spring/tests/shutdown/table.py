@@ -5,8 +5,6 @@ A cell shows the seconds until the exit, after "overlap" if two worked at once, 
 accepted work was not completed.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import re
@@ -74,7 +72,7 @@ def report(cells: list[tuple[Row, str]], outcomes: list[Outcome]) -> int:
     print(f"{'':48}{'expected':>13}{'now':>13}")
 
     failures = 0
-    for (row, threads), outcome in zip(cells, outcomes):
+    for (row, threads), outcome in zip(cells, outcomes, strict=True):
         expected = row.expected_with(threads)
         remark = f"  yields to: {row.yields_to}" if row.yields_to else ""
         if not is_good(outcome, Outcome.parse(expected)):
