@@ -6,7 +6,7 @@ cd "$(dirname "$0")/../.."
 source .ci/lib.sh
 
 apidiff_version=v0.0.0-20261121134650-e1094eeca1b5
-griffe_version=2.4.1
+griffe_version=2.5.0
 accepted=clients/accepted-breaks.txt
 
 # Copies the lines of a report that name no accepted break: unaccepted LANGUAGE

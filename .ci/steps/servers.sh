@@ -7,5 +7,5 @@ cd "$(dirname "$0")/../.."
 source .ci/lib.sh
 
 # Celery imports `packaging` for Redis without depending on it.
-tools="$(python_tools servers gunicorn==27.0.1 celery==5.7.0 redis==8.2.1 packaging==26.3)"
+tools="$(python_tools servers gunicorn==27.0.1 celery==5.7.0 redis==8.2.1 packaging==26.4)"
 PATH="$(realpath "${TENURE_BIN:-$binaries}"):$tools:$PATH" exec python3 -B clients/cli/tests/servers/check.py

@@ -20,7 +20,7 @@ boot() {
 
 # Copies a member's folder to a host, and runs its script: deploy HOST MEMBER [--init].
 deploy() {
-  cp -r "$bundle/$2" "$home/$1/root/root"
+  cp -R "$bundle/$2" "$home/$1/root/root"
   on "$1" "$2/install" "${@:3}"
 }
 
