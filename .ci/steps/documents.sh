@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs the commands and code of the README and the tutorials with the debug binaries. Needs root for
-# network namespaces, Go, micromamba, and Node.js 20.10 or later.
+# network namespaces, Go, micromamba, and Node.js.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 source .ci/lib.sh

@@ -9,7 +9,6 @@ cd "$(dirname "$0")/../.."
   python3-venv redis-server rpm systemd umoci unbound vip-manager
 # What Debian's Patroni needs. Its own package would start a service, so peers.sh only unpacks it.
 .ci/fetch/install.sh python3-dateutil python3-etcd python3-psutil python3-psycopg2 python3-yaml
-.ci/fetch/java.sh
 
 .ci/peers.sh > /dev/null
 .ci/fetch/console-tools.sh > /dev/null

@@ -22,7 +22,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 120
     # The tests create network namespaces and mount file systems.
-    container: {image: "rust:1.95.0-bookworm", options: --privileged --init}
+    container: {image: "rust:1.100.1-bookworm", options: --privileged --init}
     strategy:
       fail-fast: false
       matrix:
@@ -33,7 +33,7 @@ jobs:
       - uses: actions/setup-go@v6
         with: {go-version-file: clients/go/go.mod}
       - uses: actions/setup-node@v5
-        with: {node-version: 20}
+        with: {node-version: 26}
       - uses: mamba-org/setup-micromamba@v2
       - run: .ci/hosted.sh step ${{ matrix.step }}
 

@@ -10,15 +10,15 @@ permissions:
 jobs:
   build:
     runs-on: ubuntu-latest
-    container: {image: "rust:1.95.0-bookworm", options: --privileged --init}
+    container: {image: "rust:1.100.1-bookworm", options: --privileged --init}
     steps:
       - uses: actions/checkout@v5
         with: {fetch-depth: 0}
       - uses: actions/setup-go@v6
         with: {go-version-file: clients/go/go.mod}
-      # Trusted publishing needs its version of npm, also with the stand-ins.
       - uses: actions/setup-node@v5
-        with: {node-version: 24}
+        with: {node-version: 26}
+      - uses: mamba-org/setup-micromamba@v2
       - run: .ci/hosted.sh release
       - uses: actions/upload-artifact@v4
         with: {name: dist, path: dist}
@@ -30,18 +30,21 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/download-artifact@v5
         with: {name: dist, path: dist}
+      - uses: actions/setup-python@v6
+        with: {python-version: "3.15"}
       - run: server/packages/checks/containers.py
 
   registries:
     needs: build
     runs-on: ubuntu-latest
-    container: {image: "rust:1.95.0-bookworm", options: --privileged --init}
+    container: {image: "rust:1.100.1-bookworm", options: --privileged --init}
     steps:
       - uses: actions/checkout@v5
       - uses: actions/download-artifact@v5
         with: {name: dist, path: dist}
       - uses: actions/setup-node@v5
-        with: {node-version: 24}
+        with: {node-version: 26}
+      - uses: mamba-org/setup-micromamba@v2
       - run: .ci/hosted.sh publish --check
         env:
           GH_REPO: ${{ github.repository }}
@@ -53,7 +56,7 @@ jobs:
   publish:
     needs: [docker, registries]
     runs-on: ubuntu-latest
-    container: {image: "rust:1.95.0-bookworm", options: --privileged --init}
+    container: {image: "rust:1.100.1-bookworm", options: --privileged --init}
     # The registries trust only this environment of this file.
     environment: release
     permissions:
@@ -70,10 +73,11 @@ jobs:
         with: {name: dist, path: dist}
       - if: matrix.target == 'node'
         uses: actions/setup-node@v5
-        with: {node-version: 24}
+        with: {node-version: 26}
       - if: matrix.target == 'rust'
         id: crates
         uses: rust-lang/crates-io-auth-action@v1
+      - uses: mamba-org/setup-micromamba@v2
       - run: .ci/hosted.sh publish ${{ matrix.target }}
         env:
           CARGO_REGISTRY_TOKEN: ${{ steps.crates.outputs.token }}

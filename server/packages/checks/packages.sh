@@ -17,7 +17,6 @@ port=23890
 say() { echo "packages.sh: $*"; }
 
 .ci/fetch/install.sh buildah debootstrap gnupg jq rpm systemd umoci
-.ci/fetch/java.sh
 if [ "${1:-}" != dist ]; then
   programs="${1:-$(server/packages/link-static.sh debug)}"
   server/packages/release "$programs" > /dev/null
