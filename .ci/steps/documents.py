@@ -603,7 +603,7 @@ def build_program(machine: Machine, block: Block, action: Program) -> str:
         machine.install(f"go build -o {source.stem} {source.name}")
         return f"./{source.stem}"
 
-    interpreter = {"python": "python3", "js": "node --experimental-websocket"}[block.language]
+    interpreter = {"python": "python3", "js": "node"}[block.language]
     source = machine.new_file(block.language)
     source.write_text(action.template.replace("BLOCK", code))
     return f"{interpreter} {source.name}"

@@ -1,7 +1,6 @@
 /** Prints what the console's own modules make of a member: its problems, and the services in trouble. */
 
-// Node 20 lacks this, and has no address of a page.
-Map.groupBy ??= (items, keyOf) => items.reduce((groups, item) => groups.set(keyOf(item), [...(groups.get(keyOf(item)) ?? []), item]), new Map());
+// Node has no address of a page.
 globalThis.location = new URL(process.argv[2]);
 
 const { Cluster } = await import("../../console/lib/cluster.js");

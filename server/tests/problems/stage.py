@@ -243,7 +243,6 @@ class Stage:
     def console(self) -> dict[str, Any]:
         command = [
             "node",
-            "--experimental-detect-module",
             "--no-warnings",
             str(Path(__file__).with_name("console.mjs")),
         ]
