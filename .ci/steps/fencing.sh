@@ -12,7 +12,7 @@ tools="$(python_tools fencing pytest==9.2.0 "psycopg[binary]==3.3.11")"
 jars="$(mktemp)"
 trap 'rm -f "$jars"' EXIT
 mvn --batch-mode --quiet --file examples/tests/fencing -Dmdep.outputFile="$jars" \
-  org.apache.maven.plugins:maven-dependency-plugin:3.8.1:build-classpath
+  org.apache.maven.plugins:maven-dependency-plugin:3.11.0:build-classpath
 
 CLASSPATH=".:$(< "$jars")" PYTHONPATH="$PWD/clients/python/src:$PWD/clients/python/tests" \
   pg_virtualenv -t clients/conformance/cluster.py run "$server" \
