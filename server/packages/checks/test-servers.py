@@ -21,7 +21,7 @@ TIMEOUT_S = 900
 POM = """<project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>application</groupId><artifactId>application</artifactId><version>1</version>
-  <properties><maven.compiler.release>17</maven.compiler.release></properties>
+  <properties><maven.compiler.release>25</maven.compiler.release></properties>
   <dependencies>
     {dependencies}
     <dependency>
@@ -31,7 +31,7 @@ POM = """<project xmlns="http://maven.apache.org/POM/4.0.0">
   <build><plugins>
     <plugin><artifactId>maven-compiler-plugin</artifactId><version>3.16.0</version></plugin>
     <plugin><artifactId>maven-resources-plugin</artifactId><version>3.5.0</version></plugin>
-    <plugin><artifactId>maven-surefire-plugin</artifactId><version>3.6.1</version></plugin>
+    <plugin><artifactId>maven-surefire-plugin</artifactId><version>3.7.0</version></plugin>
   </plugins></build>
 </project>
 """
