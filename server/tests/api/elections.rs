@@ -73,7 +73,7 @@ impl Members {
     fn spawn_renewal(&self, session: i64) -> JoinHandle<()> {
         let members = self.clone();
         tokio::spawn(async move {
-            for attempt in 0.. {
+            for attempt in 0..usize::MAX {
                 let request = tokio_stream::once(LeaseKeepAliveRequest { id: session });
                 let mut client = LeaseClient::new(members.channel(attempt));
                 let renewed = tokio::time::timeout(Duration::from_secs(1), async {
@@ -117,7 +117,7 @@ impl Members {
         let recorded = events.clone();
 
         let task = tokio::spawn(async move {
-            for attempt in 0.. {
+            for attempt in 0..usize::MAX {
                 let from_epoch = next_epoch(&recorded.lock().unwrap());
                 let request = ElectionObserveRequest { name: NAME.into(), from_epoch };
                 if let Ok(response) = members.elections(attempt).observe(request).await {
@@ -134,7 +134,7 @@ impl Members {
     fn spawn_candidate(&self, id: &'static str, session: i64) -> JoinHandle<()> {
         let members = self.clone();
         tokio::spawn(async move {
-            for attempt in 0.. {
+            for attempt in 0..usize::MAX {
                 let Ok(events) = members.elections(attempt).campaign(campaign(id, session)).await else {
                     tokio::time::sleep(Duration::from_millis(50)).await;
                     continue;

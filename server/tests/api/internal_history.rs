@@ -123,11 +123,11 @@ async fn locks_work_during_upgrade_from_earlier_release() {
     }
     cluster.start_all();
 
-    for member in 0..3 {
-        churn(&Client::connect(cluster.members[member].endpoint()).await, 200).await;
-        cluster.members[member].stop();
-        cluster.members[member].launch.program = current.clone();
-        cluster.members[member].restart();
+    for member in &mut cluster.members {
+        churn(&Client::connect(member.endpoint()).await, 200).await;
+        member.stop();
+        member.launch.program = current.clone();
+        member.restart();
     }
 
     churn(&Client::connect(cluster.members[0].endpoint()).await, 2_500).await;

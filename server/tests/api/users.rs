@@ -129,8 +129,8 @@ async fn token_is_valid_on_every_member_and_across_restarts() {
     enable_auth(&cluster.members[0]).await;
     let root = User::login(&cluster.members[0], "root").await;
     let app = User::login(&cluster.members[0], "app").await;
-    for member in 0..3 {
-        app.connect_to(&cluster.members[member]).await.put("/app/a").await.unwrap();
+    for member in &cluster.members {
+        app.connect_to(member).await.put("/app/a").await.unwrap();
     }
 
     for member in 0..3 {

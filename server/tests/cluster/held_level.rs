@@ -135,7 +135,7 @@ impl Load {
                 // The pace bounds the load, also while the member is down.
                 let mut pace = tokio::time::interval(Duration::from_millis(50));
                 pace.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-                for number in 0.. {
+                for number in 0..u64::MAX {
                     pace.tick().await;
                     let key = format!("load/{writer}/{number}");
                     let put = PutRequest {

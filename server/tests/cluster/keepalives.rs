@@ -186,9 +186,9 @@ async fn keepalive_returns_ttl_or_unavailable_during_leader_faults() {
     cluster.start_members(&[first, second]);
     callers.wait_for_renewals().await;
 
-    for member in 0..3 {
-        cluster.members[member].stop();
-        cluster.members[member].restart();
+    for member in &mut cluster.members {
+        member.stop();
+        member.restart();
         callers.wait_for_renewals().await;
     }
 

@@ -81,9 +81,9 @@ async fn rolling_upgrade_from_earlier_release_keeps_state_equal() {
     assert_equal_hashes(&cluster).await;
 
     // The level must survive restarts, both in the log and in the store.
-    for member in 0..3 {
-        cluster.members[member].stop();
-        cluster.members[member].restart();
+    for member in &mut cluster.members {
+        member.stop();
+        member.restart();
     }
     write_through_all(&cluster, "restarted").await;
     assert_equal_hashes(&cluster).await;
