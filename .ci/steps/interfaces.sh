@@ -48,7 +48,8 @@ cp --recursive --parents clients/python/src "$work/clone"
 # It exits with 1 after a break and after an error, and prints both.
 griffe=("$tools/griffe" check tenure --search clients/python/src --against "$latest_release" --no-color)
 report="$(cd "$work/clone" && "${griffe[@]}" 2>&1)" || [ $? = 1 ]
-changes="$(unaccepted python <<< "$report")"
+# A private base class is no part of the interface.
+changes="$(sed -E '/Base class was removed: \[tenure\._[A-Za-z_.]+\] -> /d' <<< "$report" | unaccepted python)"
 if [ -n "$changes" ]; then
   echo "$changes" >&2
   status=1
