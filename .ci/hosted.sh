@@ -18,8 +18,8 @@ micromamba create --yes --quiet --prefix "$tools" --override-channels --channel 
   python=3.15 pip openjdk=25 maven
 export JAVA_HOME="$tools/lib/jvm"
 PATH="$tools/apache-maven-$maven/bin:$tools/bin:$PATH"
-(cd "$tools" && bin/mvn --batch-mode --quiet dependency:unpack -DoutputDirectory=. \
-  -Dartifact="org.apache.maven:apache-maven:$maven:tar.gz:bin")
+(cd "$tools" && bin/mvn --batch-mode --quiet org.apache.maven.plugins:maven-dependency-plugin:3.11.0:unpack \
+  -DoutputDirectory=. -Dartifact="org.apache.maven:apache-maven:$maven:tar.gz:bin")
 
 case "$*" in
   "step test") .ci/run test ;;
