@@ -340,8 +340,7 @@ mod tests {
                 previous: Some((3, 17)),
             };
             batch.set_checkpoint(&checkpoint);
-            let stream: Vec<u8> =
-                batch.finish().chunks_exact(SECTOR).flat_map(sector::data).copied().collect();
+            let stream: Vec<u8> = batch.finish().chunks(SECTOR).flat_map(sector::data).copied().collect();
 
             let mut found = Vec::new();
             let mut offset = 0;

@@ -392,7 +392,7 @@ fn greatest_numbers_with_valid_checksums_are_harmless_or_refused() {
     for (damaged, offset) in (1..=2).flat_map(|sector| (8..130).map(move |offset| (sector, offset))) {
         let mut bytes = original[..sectors * SECTOR].to_vec();
         let mut previous: Option<[u8; 4]> = None;
-        for (index, sector) in (0_u32..).zip(bytes.chunks_exact_mut(SECTOR)).skip(1) {
+        for (index, sector) in (0_u32..).zip(bytes.as_chunks_mut::<SECTOR>().0).skip(1) {
             if index == damaged || offset == 8 {
                 sector[offset..offset + 8].fill(0xff);
             }
