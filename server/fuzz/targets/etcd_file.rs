@@ -96,7 +96,7 @@ fn seed() -> Vec<u8> {
 
 fn with_checksums(input: &[u8]) -> Vec<u8> {
     let mut file = input.to_vec();
-    for page in file.chunks_exact_mut(PAGE_BYTES).take(2) {
+    for page in file.as_chunks_mut::<PAGE_BYTES>().0.iter_mut().take(2) {
         let fnv1a = |sum: u64, byte: &u8| (sum ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
         let checksum = page[16..72].iter().fold(0xcbf2_9ce4_8422_2325, fnv1a);
         page[72..80].copy_from_slice(&checksum.to_le_bytes());

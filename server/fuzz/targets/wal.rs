@@ -136,7 +136,7 @@ fn forge(disk: &FakeDisk, input: &mut Unstructured) -> Result<()> {
     let mut sectors = Vec::new();
     for path in segments(disk) {
         let number: u32 = path.file_stem().unwrap().to_str().unwrap().parse().unwrap();
-        for (index, sector) in (0_u32..).zip(disk.contents(&path).chunks_exact(SECTOR)) {
+        for (index, sector) in (0_u32..).zip(disk.contents(&path).as_chunks::<SECTOR>().0) {
             let seed = if index == 0 { 0 } else { number.wrapping_mul(0x9E37_79B1) ^ index };
             if sector[..4] == checksum(sector, seed) {
                 sectors.push((path.clone(), index, seed, sector.to_vec()));
