@@ -63,8 +63,9 @@ class Peer(asyncio.Transport):
         if not self._rest:
             self._connection.connection_lost(None)
             return
-        self._connection.data_received(self._rest[: self._piece_bytes])
-        self._rest = self._rest[self._piece_bytes :]
+        piece, self._rest = self._rest[: self._piece_bytes], self._rest[self._piece_bytes :]
+        self._connection.get_buffer(len(piece))[: len(piece)] = piece
+        self._connection.buffer_updated(len(piece))
         LOOP.call_soon(self._deliver)
 
 
