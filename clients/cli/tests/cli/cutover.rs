@@ -288,6 +288,29 @@ async fn long_revisions_cause_a_warning_and_no_raise_avoids_them() {
 }
 
 #[test]
+fn migration_fails_if_its_user_cannot_raise_a_target_that_is_behind() {
+    let source = Single::start(&[]);
+    for _ in 0..5 {
+        source.ok("put app/key value");
+    }
+    let target = Single::start(&[]);
+    target.ok("user add root --new-password of-root --role root");
+    target.ok("user add app --new-password of-app --role app:readwrite:app/");
+    target.ok("auth enable");
+    let migrate = format!("migrate --from {} --prefix app/ --once --again", source.address());
+    let as_app = format!("{migrate} --user app:of-app");
+
+    let (_, text) = target.err(&as_app);
+    assert!(text.contains("from revision 1 above the source's 6") && text.contains("--no-raise"), "{text}");
+    assert!(target.err("get app/key --user app:of-app").1.contains("not found"));
+    assert!(target.ok(&format!("{as_app} --no-raise")).contains("both sides agree"));
+
+    // A target that is ahead needs no raise.
+    target.ok(&format!("{migrate} --user root:of-root"));
+    assert!(target.ok(&as_app).contains("both sides agree"));
+}
+
+#[test]
 #[ignore = "needs etcd from .ci/peers.sh"]
 fn migration_reports_v2_keys_instead_of_agreement() {
     let home = tempfile::tempdir().unwrap();

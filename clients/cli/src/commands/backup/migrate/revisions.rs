@@ -5,6 +5,7 @@ use std::future::IntoFuture;
 
 use tenure_client::Error;
 use tenure_client::proto::tenure::v1::RaiseRevisionRequest;
+use tonic::Code;
 
 use super::copy::Migration;
 use super::retry::with_retries;
@@ -78,9 +79,8 @@ impl Revisions {
 
     /// Raises the target's revision above the source's, so that fencing tokens keep increasing.
     ///
-    /// Also compacts the target's history if `compact` is set. A rejected request is not an error,
-    /// because the target may be etcd or the user may not be root; it causes a warning if the
-    /// target is behind.
+    /// Also compacts the target's history if `compact` is set. Fails if a target that is behind
+    /// refuses. etcd has no such call, and can only be raised after the copy, so it gets a warning.
     async fn raise_above_source(
         &mut self,
         migration: &Migration,
@@ -105,7 +105,7 @@ impl Revisions {
                 };
                 warn(&format!("raised the target to revision {} and {history}", self.raised_to));
             }
-            Err(Error::Refused { text, .. }) => {
+            Err(Error::Refused { code: Code::Unimplemented, text, .. }) => {
                 let revision = target_revision(migration).await?;
                 let has_warned = self.warned_at == source_revision;
                 if revision < source_revision && !has_warned {
@@ -119,10 +119,19 @@ impl Revisions {
                     };
                     warn(&format!(
                         "fencing tokens may go backwards: the source is at revision {source_revision}, the \
-                         target is at revision {revision} and cannot be raised ({text}). For Tenure, \
-                         migrate as root; otherwise restore a snapshot of the \
-                         target with --bump-revision={source_revision} --mark-compacted{v2_advice}"
+                         target is at revision {revision} and cannot be raised ({text}). Restore a \
+                         snapshot of the target with --bump-revision={source_revision} --mark-compacted{v2_advice}"
                     ));
+                }
+            }
+            Err(Error::Refused { text, .. }) => {
+                let revision = target_revision(migration).await?;
+                if revision < above {
+                    return Err(Failure::failed(format!(
+                        "cannot raise the target from revision {revision} above the source's {above} ({text}), \
+                         so fencing tokens would go backwards; migrate as a user with the role root, or pass \
+                         --no-raise if no client fences with revisions"
+                    )));
                 }
             }
             Err(error) => return Err(error.into()),
