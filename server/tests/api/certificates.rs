@@ -1,6 +1,6 @@
 //! One table of certificates, chains and CRLs, as `certificates/make.sh` creates them with openssl
-//! and cfssl. Tenure must decide as the table says, and so must etcd 3.7.4, except in the rows that
-//! say otherwise. `docs/operations/security.md` lists those.
+//! and cfssl. Tenure must decide as the table says, and so must etcd 3.7.4, as Go 1.27 builds it,
+//! except in the rows that say otherwise. `docs/operations/security.md` lists those.
 
 use std::fs;
 use std::io::{ErrorKind, Read, Write};
@@ -131,7 +131,7 @@ const CERTIFICATES: &[(&str, Verdict)] = &[
     ("email-outside", Refused("do not permit \"RFC822Name(")),
     ("email-excluded", Refused("exclude \"RFC822Name(")),
     ("ip-excluded", Refused("exclude \"10.1.2.3")),
-    ("ip-mapped", Unsupported("exclude \"10.1.2.3")),
+    ("ip-mapped", Refused("exclude \"10.1.2.3")),
     ("names-below-two", Refused("\"CN=names-ca\" do not permit")),
     ("names-malformed", Refused("are malformed")),
     ("other-name-absent", Accepted),
