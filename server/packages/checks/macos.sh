@@ -10,7 +10,7 @@ libraries="$(rustc --print target-libdir --target aarch64-apple-darwin)"
 [ -d "$libraries" ] || die "Rust's target for macOS is missing; run 'rustup target add aarch64-apple-darwin'"
 
 # zig compiles the C code of AWS-LC. That of mimalloc needs Apple's SDK, so its build script is skipped.
-tools="$(python_tools zig cargo-zigbuild==0.24.1 ziglang==0.15.2)"
+tools="$(python_tools zig cargo-zigbuild==0.25.1 ziglang==0.17.1)"
 PATH="$tools:$PATH" cargo-zigbuild check --locked --target aarch64-apple-darwin --bin tenured --bin tenure \
   --config 'target.aarch64-apple-darwin.mimalloc.rustc-link-lib=[]' "$@"
 
