@@ -1,7 +1,6 @@
 //! Finds instances, leaders and Patroni nodes in this member's own state, so that a member without
 //! a quorum answers as well. Names that `--dns-names` hides are treated as if they did not exist.
 
-use std::ops::Range;
 use std::sync::Arc;
 
 use prost::Message;
@@ -27,22 +26,14 @@ const CATALOG_KEYS_MAX: i64 = 100_000;
 /// Maximum number of nodes that are read for one Patroni cluster.
 const PATRONI_NODES_MAX: i64 = 256;
 
-/// Makes [`Directory::find`] take all labels as the name, leaving none for a tag.
-const WITHOUT_TAG: Range<usize> = 0..1;
-
 /// The kinds of things that have names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Kind {
     Service,
+    /// A service of which the registry remembers an instance that has failed or was stopped.
+    FormerService,
     Election,
     PatroniScope,
-}
-
-/// A name that was found at the end of a query's labels.
-struct Match {
-    name: String,
-    /// The labels before the name, joined with dots.
-    tag: Option<String>,
 }
 
 pub struct Directory {
@@ -83,21 +74,31 @@ impl Directory {
             None => (labels[0].as_str(), &labels[1..]),
         };
         if let Some(role) = Role::parse(role)
-            && let Some(scope) = self.find(Kind::PatroniScope, scope_labels, WITHOUT_TAG).await?
+            && let Some(scope) = self.find(Kind::PatroniScope, scope_labels).await?
         {
-            return self.patroni_nodes(&scope.name, Some(role)).await.map(Some);
+            return self.patroni_nodes(&scope, Some(role)).await.map(Some);
         }
 
-        // The service's name may start at any label; the labels before it are a tag.
-        if let Some(service) = self.find(Kind::Service, labels, 0..labels.len()).await? {
-            return self.instances(&service, endpoint).await.map(Some);
+        // The longest name of a service counts; the labels before it are a tag.
+        for start in 0..labels.len() {
+            let Some(service) = self.find(Kind::Service, &labels[start..]).await? else { continue };
+
+            // The clients of a vanished `shop/api` must not reach the instances of `shop` with the tag `api`.
+            for earlier in 0..start {
+                if self.find(Kind::FormerService, &labels[earlier..]).await?.is_some() {
+                    return Ok(Some(Targets::none()));
+                }
+            }
+
+            let tag = (start > 0).then(|| labels[..start].join("."));
+            return self.instances(&service, tag.as_deref(), endpoint).await.map(Some);
         }
 
         // A Patroni scope without a role stands for all of its nodes.
-        if let Some(scope) = self.find(Kind::PatroniScope, labels, WITHOUT_TAG).await? {
+        if let Some(scope) = self.find(Kind::PatroniScope, labels).await? {
             let any_role = None;
             return match endpoint {
-                None | Some("tcp") => self.patroni_nodes(&scope.name, any_role).await.map(Some),
+                None | Some("tcp") => self.patroni_nodes(&scope, any_role).await.map(Some),
                 Some(_) => Ok(Some(Targets::none())),
             };
         }
@@ -111,56 +112,38 @@ impl Directory {
 
     /// Returns the target of the name `LABELS.leader`, or `None` if it does not exist.
     pub async fn leader(&self, labels: &[String]) -> Result<Option<Arc<Targets>>, Failure> {
-        let Some(election) = self.find(Kind::Election, labels, WITHOUT_TAG).await? else {
+        let Some(election) = self.find(Kind::Election, labels).await? else {
             return Ok(self.catalog(Kind::Election).await?.has_names_below(labels).then(Targets::none));
         };
 
-        let value = self.leader_value(&election.name).await?;
+        let value = self.leader_value(&election).await?;
         let target = value.as_deref().and_then(Target::of_address);
         Ok(Some(Targets::new(target.into_iter().collect(), LEADER_TTL_S)))
     }
 
-    /// Finds the longest name at the end of `labels`, trying each start in `starts`. For example,
-    /// `a.b` may mean the service `a.b`, the service `b/a`, or the service `b` with the tag `a`.
-    /// Names in lower case take precedence, and need no catalog.
-    async fn find(
-        &self,
-        kind: Kind,
-        labels: &[String],
-        starts: Range<usize>,
-    ) -> Result<Option<Match>, Failure> {
-        // The labels before `start` are the tag.
-        let to_match =
-            |name: String, start: usize| Match { name, tag: (start > 0).then(|| labels[..start].join(".")) };
+    /// Finds the name that `labels` stand for. For example, `a.b` may mean `a.b` or `b/a`. Names in
+    /// lower case take precedence, and need no catalog.
+    async fn find(&self, kind: Kind, labels: &[String]) -> Result<Option<String>, Failure> {
         if labels.is_empty() {
             return Ok(None);
         }
 
-        for start in starts.clone() {
-            // Try the name with dots and as a path. For an election, the path takes precedence.
-            let mut names = vec![labels[start..].join("."), to_path(&labels[start..])];
-            names.dedup();
-            if kind == Kind::Election {
-                names.reverse();
-            }
-
-            for name in names {
-                if self.exists(kind, &name).await? {
-                    return Ok(Some(to_match(name, start)));
-                }
+        // Try the name with dots and as a path. For an election, the path takes precedence.
+        let mut names = vec![labels.join("."), to_path(labels)];
+        names.dedup();
+        if kind == Kind::Election {
+            names.reverse();
+        }
+        for name in names {
+            if self.exists(kind, &name).await? {
+                return Ok(Some(name));
             }
         }
 
-        // The catalog maps other spellings to stored names. It is cached, so check each match.
+        // The catalog maps other spellings to stored names. It is cached, so check the match.
         let catalog = self.catalog(kind).await?;
-        for start in starts {
-            if let Some(name) = catalog.get(&labels[start..])
-                && self.exists(kind, name).await?
-            {
-                return Ok(Some(to_match(name.to_owned(), start)));
-            }
-        }
-        Ok(None)
+        let Some(name) = catalog.get(labels) else { return Ok(None) };
+        Ok(self.exists(kind, name).await?.then(|| name.to_owned()))
     }
 
     /// Returns whether a name exists and is exposed.
@@ -171,6 +154,11 @@ impl Directory {
 
         let keys = match (kind, &self.namespace) {
             (Kind::Service, _) => vec![Root::server().key(&["services", name])],
+            (Kind::FormerService, _) => {
+                let departures = local_range(Root::server().below(&["departures", name]));
+                let request = RangeRequest { count_only: true, ..departures };
+                return Ok(self.store.range(request).await?.count > 0);
+            }
             (Kind::Election, _) => vec![Root::server().key(&["elections", name])],
             (Kind::PatroniScope, Some(namespace)) => {
                 patroni::SCOPE_KEYS.map(|key| format!("{namespace}{name}/{key}").into_bytes()).into()
@@ -187,9 +175,14 @@ impl Directory {
 
     /// Returns the cached catalog of the exposed names of one kind.
     async fn catalog(&self, kind: Kind) -> Result<Arc<Catalog>, Failure> {
+        // With separate catalogs, a service that has just vanished could be in neither.
+        let kind = if kind == Kind::FormerService { Kind::Service } else { kind };
         let load = async {
             let auth_enabled = self.view.auth_enabled();
             let mut names = self.list(kind).await?;
+            if kind == Kind::Service {
+                names.extend(self.list(Kind::FormerService).await?);
+            }
             names.retain(|name| self.exposed.exposes(name, auth_enabled));
 
             let mut catalog = Catalog::default();
@@ -216,6 +209,7 @@ impl Directory {
         };
         let root = match (kind, &self.namespace) {
             (Kind::Service, _) => root_of("services"),
+            (Kind::FormerService, _) => root_of("departures"),
             (Kind::Election, _) => root_of("elections"),
             (Kind::PatroniScope, Some(namespace)) => Root::at(namespace.as_str()),
             (Kind::PatroniScope, None) => return Ok(Vec::new()),
@@ -225,7 +219,9 @@ impl Directory {
         let records = self.store.range(request).await?.kvs;
 
         let to_name = |record: &KeyValue| match kind {
-            Kind::Service | Kind::Election => root.segments(&record.key)?.pop(),
+            Kind::Service | Kind::FormerService | Kind::Election => {
+                root.segments(&record.key)?.into_iter().next()
+            }
             Kind::PatroniScope => {
                 let path = str::from_utf8(record.key.strip_prefix(root.as_bytes())?).ok()?;
                 let (scope, key) = path.rsplit_once('/')?;
@@ -236,17 +232,21 @@ impl Directory {
     }
 
     /// Returns the targets of a service's routable instances that have the tag and the endpoint.
-    async fn instances(&self, service: &Match, endpoint: Option<&str>) -> Result<Arc<Targets>, Failure> {
-        let tag = service.tag.as_deref();
+    async fn instances(
+        &self,
+        service: &str,
+        tag: Option<&str>,
+        endpoint: Option<&str>,
+    ) -> Result<Arc<Targets>, Failure> {
         let load = async {
-            let loaded = Service::new(self.registry.service_view(&service.name).await?);
+            let loaded = Service::new(self.registry.service_view(service).await?);
             // The conversion counts as load time, which limits how often a changing service is converted.
             loaded.targets(tag, endpoint).await;
             Ok(loaded)
         };
 
         let is_current = |cached: &Service| cached.view.is_current(&self.store);
-        let cached = self.services.get(service.name.clone(), is_current, load).await?;
+        let cached = self.services.get(service.to_owned(), is_current, load).await?;
         Ok(cached.targets(tag, endpoint).await)
     }
 

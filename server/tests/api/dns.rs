@@ -1,5 +1,6 @@
 //! Tests the DNS server with queries as resolvers send them. A library parses the responses.
 
+mod ambiguity;
 mod patroni;
 mod protocol;
 
