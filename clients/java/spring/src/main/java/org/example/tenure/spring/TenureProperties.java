@@ -90,7 +90,7 @@ record TenureProperties(
       @Nullable Boolean secure,
       @DefaultValue Map<String, String> metadata,
       @DefaultValue("3s") String readinessInterval,
-      @DefaultValue("2s") String shutdownDelay) {
+      @DefaultValue("8s") String shutdownDelay) {
 
     Discovery {
       Assert.isTrue(

@@ -10,6 +10,7 @@ import java.lang.reflect.Proxy;
 import java.net.InetAddress;
 import java.net.InetSocketAddress;
 import java.net.URI;
+import java.time.Duration;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.LinkedBlockingQueue;
@@ -85,6 +86,12 @@ class DiscoveryTest {
         assertEquals(List.of(found), reactive.getInstances("web").collectList().block());
       }
     }
+  }
+
+  @Test
+  void defaultShutdownDelayOutlastsCachedDnsRecords() {
+    Duration delay = observer.getBean(TenureProperties.class).discovery().parsedShutdownDelay();
+    assertTrue(delay.compareTo(Duration.ofSeconds(5)) > 0, delay.toString());
   }
 
   @Test
