@@ -79,13 +79,16 @@ final class Registrar {
               throw new IllegalArgumentException(
                   "the status must be UP, DOWN or OUT_OF_SERVICE, got " + status);
         };
+    setHealth(instance, health, "the application's status is " + status);
+  }
 
+  void setHealth(Description instance, Health health, String note) {
     Registration registration = registered.get(instance.key());
     if (registration == null) {
       throw new IllegalStateException(
           instance.id + " of " + instance.service + " is not registered");
     }
-    registration.health(health, "the application's status is " + status);
+    registration.health(health, note);
   }
 
   Optional<TenureException> failure(Description instance) {

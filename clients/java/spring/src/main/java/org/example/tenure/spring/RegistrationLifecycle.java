@@ -13,8 +13,11 @@ import org.example.tenure.spring.ClusterMonitor.State;
 import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.boot.availability.AvailabilityChangeEvent;
 import org.springframework.boot.availability.ReadinessState;
+import org.springframework.context.ApplicationEvent;
 import org.springframework.context.ApplicationListener;
+import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.context.SmartLifecycle;
+import org.springframework.context.event.ContextClosedEvent;
 
 /**
  * The registration of this application, whose health follows its readiness.
@@ -22,8 +25,7 @@ import org.springframework.context.SmartLifecycle;
  * <p>The default phase starts after the web server and stops before it, so the port is open for as
  * long as the instance is registered. The client outlasts outages by itself.
  */
-class RegistrationLifecycle
-    implements SmartLifecycle, ApplicationListener<AvailabilityChangeEvent<ReadinessState>> {
+class RegistrationLifecycle implements SmartLifecycle, ApplicationListener<ApplicationEvent> {
   static final String AUTOMATIC = "spring.cloud.service-registry.auto-registration.enabled";
   private static final Log LOG = LogFactory.getLog(RegistrationLifecycle.class);
 
@@ -43,18 +45,22 @@ class RegistrationLifecycle
   private final Duration shutdownDelay;
   private final Duration readinessInterval;
   private final ObjectProvider<Readiness> readiness;
+  private final ConfigurableApplicationContext context;
   private volatile boolean ready;
   private volatile boolean running;
+  private volatile boolean hasLeft;
   private volatile State state = UNREGISTERED;
 
   RegistrationLifecycle(
       Registrar registrar,
       Supplier<Registrar.Description> instance,
       TenureProperties.Discovery properties,
-      ObjectProvider<Readiness> readiness) {
+      ObjectProvider<Readiness> readiness,
+      ConfigurableApplicationContext context) {
     this.registrar = registrar;
     this.instance = instance;
     this.readiness = readiness;
+    this.context = context;
     shutdownDelay = properties.parsedShutdownDelay();
     readinessInterval = properties.parsedReadinessInterval();
   }
@@ -138,17 +144,28 @@ class RegistrationLifecycle
   }
 
   @Override
-  public void onApplicationEvent(AvailabilityChangeEvent<ReadinessState> event) {
-    ready = event.getState() == ReadinessState.ACCEPTING_TRAFFIC;
-    if (running && state.isUp()) {
-      reportReadiness();
+  public void onApplicationEvent(ApplicationEvent event) {
+    if (event instanceof AvailabilityChangeEvent<?> change
+        && change.getState() instanceof ReadinessState changed) {
+      ready = changed == ReadinessState.ACCEPTING_TRAFFIC;
+      if (running && state.isUp()) {
+        reportReadiness();
+      }
+    }
+
+    // The readiness group fails from now on, and leaders can delay `stop`. The events of child
+    // contexts arrive here too.
+    if (event instanceof ContextClosedEvent && context.isClosed()) {
+      leave();
     }
   }
 
   private void reportReadiness() {
     boolean isReady = ready;
     try {
-      registrar.setStatus(instance.get(), isReady ? "UP" : "DOWN");
+      // Boot refuses traffic in each shutdown, where CRITICAL would count as a failure.
+      Health health = isReady ? Health.PASSING : Health.STARTING;
+      registrar.setHealth(instance.get(), health, isReady ? "" : "the application refuses traffic");
     } catch (TenureException | IllegalStateException e) {
       // An exception here would abort the application's shutdown. Heartbeats repeat the status.
       LOG.warn("cannot report the readiness: %s".formatted(e.getMessage()));
@@ -160,17 +177,25 @@ class RegistrationLifecycle
     }
   }
 
+  private void leave() {
+    boolean wasRegistered = state.isUp();
+    state = UNREGISTERED;
+    if (wasRegistered) {
+      hasLeft = true;
+      registrar.deregister(instance.get());
+    }
+  }
+
   /** Deregisters, and then gives clients time to notice before the port closes. */
   @Override
   public void stop() {
     running = false;
-    boolean wasRegistered = state.isUp();
-    state = UNREGISTERED;
-    if (!wasRegistered) {
+    leave();
+    if (!hasLeft) {
       return;
     }
 
-    registrar.deregister(instance.get());
+    hasLeft = false;
     try {
       Thread.sleep(shutdownDelay.toMillis());
     } catch (InterruptedException e) {

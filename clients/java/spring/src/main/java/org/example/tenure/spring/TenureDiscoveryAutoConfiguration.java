@@ -14,7 +14,6 @@ import org.springframework.cloud.client.discovery.event.InstanceRegisteredEvent;
 import org.springframework.cloud.client.serviceregistry.AutoServiceRegistration;
 import org.springframework.cloud.client.serviceregistry.Registration;
 import org.springframework.cloud.client.serviceregistry.ServiceRegistry;
-import org.springframework.context.ApplicationEventPublisher;
 import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Conditional;
@@ -99,10 +98,10 @@ public final class TenureDiscoveryAutoConfiguration {
         ObjectProvider<Registration> custom,
         TenureProperties properties,
         ObjectProvider<Readiness> readiness,
-        ApplicationEventPublisher events) {
+        ConfigurableApplicationContext context) {
       Registration instance =
           Objects.requireNonNullElseGet(own.getIfAvailable(), custom::getObject);
-      return new CloudLifecycle(registry, instance, properties, readiness, events);
+      return new CloudLifecycle(registry, instance, properties, readiness, context);
     }
   }
 
@@ -120,14 +119,15 @@ public final class TenureDiscoveryAutoConfiguration {
         Registration instance,
         TenureProperties properties,
         ObjectProvider<Readiness> readiness,
-        ApplicationEventPublisher events) {
+        ConfigurableApplicationContext context) {
       super(
           registry.registrar,
           () -> TenureServiceRegistry.describe(instance),
           properties.discovery(),
-          readiness);
+          readiness,
+          context);
       isRequired = true;
-      announcement = () -> events.publishEvent(new InstanceRegisteredEvent<>(this, instance));
+      announcement = () -> context.publishEvent(new InstanceRegisteredEvent<>(this, instance));
     }
   }
 }

@@ -6,6 +6,7 @@ import org.springframework.boot.autoconfigure.AutoConfiguration;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnBean;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnProperty;
+import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Conditional;
 import org.springframework.core.env.Environment;
@@ -27,11 +28,13 @@ public final class TenureRegistrationAutoConfiguration {
       Tenure tenure,
       TenureProperties properties,
       Environment environment,
-      ObjectProvider<Readiness> readiness) {
+      ObjectProvider<Readiness> readiness,
+      ConfigurableApplicationContext context) {
     return new RegistrationLifecycle(
         new Registrar(tenure, properties.parsedTtl()),
         () -> new LocalInstance(properties.discovery(), environment).describe(),
         properties.discovery(),
-        readiness);
+        readiness,
+        context);
   }
 }

@@ -1,6 +1,7 @@
 package org.example.tenure.spring;
 
 import static org.example.tenure.spring.SecuredServer.await;
+import static org.junit.jupiter.api.Assertions.assertDoesNotThrow;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
@@ -13,7 +14,9 @@ import java.net.URI;
 import java.time.Duration;
 import java.util.List;
 import java.util.Map;
+import java.util.concurrent.Callable;
 import java.util.concurrent.LinkedBlockingQueue;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.stream.Stream;
 import org.example.tenure.Tenure;
@@ -35,6 +38,7 @@ import org.springframework.cloud.client.serviceregistry.ServiceRegistry;
 import org.springframework.cloud.consul.serviceregistry.ConsulAutoServiceRegistration;
 import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.context.annotation.Bean;
+import org.springframework.context.event.ContextClosedEvent;
 
 @Timeout(180)
 class DiscoveryTest {
@@ -190,6 +194,30 @@ class DiscoveryTest {
       web.getBean(Store.class).status = "UP";
       awaitInstances(1);
     }
+  }
+
+  @Test
+  void orderlyShutdownIsNoFailure() throws Exception {
+    SecuredServer.SHARED.administer("grant app service orderly");
+    var web = instance(Application.class, "spring.application.name=orderly");
+    await(() -> !observer.getBean(DiscoveryClient.class).getInstances("orderly").isEmpty());
+
+    // It must leave before slow steps of the shutdown let its readiness group fail. A service stays
+    // listed if an instance has left as failed.
+    Callable<Boolean> isGone =
+        () -> !SecuredServer.SHARED.administer("ls services").contains("orderly");
+    var hasLeft = new AtomicBoolean();
+    web.addApplicationListener(event -> {
+      if (event instanceof ContextClosedEvent) {
+        assertDoesNotThrow(() -> await(isGone));
+        hasLeft.set(true);
+      }
+    });
+
+    // A web server's context does this as it closes.
+    AvailabilityChangeEvent.publish(web, ReadinessState.REFUSING_TRAFFIC);
+    web.close();
+    assertTrue(hasLeft.get());
   }
 
   @Test

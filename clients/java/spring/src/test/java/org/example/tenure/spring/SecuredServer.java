@@ -86,8 +86,9 @@ final class SecuredServer {
     return home.resolve("tenure-secure").resolve(name).toString();
   }
 
-  void administer(String arguments) throws Exception {
-    run(asRoot(arguments));
+  /** Runs a command as root, and returns its output. */
+  String administer(String arguments) throws Exception {
+    return run(asRoot(arguments));
   }
 
   /** Breaks a lock, and waits until its holder knows. */
@@ -133,10 +134,11 @@ final class SecuredServer {
     return command.directory(home.toFile()).redirectErrorStream(true);
   }
 
-  private static void run(ProcessBuilder command) throws Exception {
+  private static String run(ProcessBuilder command) throws Exception {
     Process child = command.start();
     String output = new String(child.getInputStream().readAllBytes(), UTF_8);
     assertEquals(0, child.waitFor(), output);
+    return output;
   }
 
   private static int freePort() throws IOException {
