@@ -74,7 +74,8 @@ final class Registrar {
     Health health =
         switch (status.toUpperCase(Locale.ROOT)) {
           case "UP" -> Health.PASSING;
-          case "DOWN", "OUT_OF_SERVICE" -> Health.CRITICAL;
+          case "DOWN" -> Health.CRITICAL;
+          case "OUT_OF_SERVICE" -> Health.STARTING;
           default ->
               throw new IllegalArgumentException(
                   "the status must be UP, DOWN or OUT_OF_SERVICE, got " + status);

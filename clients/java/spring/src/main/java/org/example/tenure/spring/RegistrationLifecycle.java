@@ -13,6 +13,7 @@ import org.example.tenure.spring.ClusterMonitor.State;
 import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.boot.availability.AvailabilityChangeEvent;
 import org.springframework.boot.availability.ReadinessState;
+import org.springframework.boot.context.event.ApplicationFailedEvent;
 import org.springframework.context.ApplicationEvent;
 import org.springframework.context.ApplicationListener;
 import org.springframework.context.ConfigurableApplicationContext;
@@ -153,6 +154,11 @@ class RegistrationLifecycle implements SmartLifecycle, ApplicationListener<Appli
       }
     }
 
+    if (event instanceof ApplicationFailedEvent failed
+        && context.equals(failed.getApplicationContext())) {
+      reportFailedStart();
+    }
+
     // The readiness group fails from now on, and leaders can delay `stop`. The events of child
     // contexts arrive here too.
     if (event instanceof ContextClosedEvent && context.isClosed()) {
@@ -174,6 +180,19 @@ class RegistrationLifecycle implements SmartLifecycle, ApplicationListener<Appli
     // This report may have overtaken a later one.
     if (isReady != ready) {
       reportReadiness();
+    }
+  }
+
+  /** Registers again without the check, whose verdict would hide the health. */
+  private void reportFailedStart() {
+    if (!state.isUp()) {
+      return;
+    }
+
+    try {
+      registrar.register(instance.get(), service -> service.health(Health.CRITICAL));
+    } catch (TenureException e) {
+      LOG.warn("cannot report the failed start: %s".formatted(e.getMessage()));
     }
   }
 

@@ -221,6 +221,40 @@ class DiscoveryTest {
   }
 
   @Test
+  void outOfServiceIsNoFailure() throws Exception {
+    try (var web = instance(Application.class)) {
+      awaitInstances(1);
+      var self = web.getBean(Registration.class);
+      web.getBean(TenureServiceRegistry.class).setStatus(self, "OUT_OF_SERVICE");
+      awaitInstances(0);
+
+      String shown = SecuredServer.SHARED.administer("show web");
+      assertTrue(shown.contains(" starting "), shown);
+    }
+  }
+
+  static class FailedStart {
+    @Bean
+    ApplicationRunner migrate() {
+      return _ -> {
+        throw new ArithmeticException("made up");
+      };
+    }
+  }
+
+  @Test
+  void failedStartIsAFailure() throws Exception {
+    SecuredServer.SHARED.administer("grant app service broken");
+    assertThrows(
+        ArithmeticException.class,
+        () -> instance(FailedStart.class, "spring.application.name=broken"));
+
+    String shown = SecuredServer.SHARED.administer("show broken");
+    SecuredServer.SHARED.administer("retire service broken");
+    assertTrue(shown.contains(" critical ") && shown.contains("service-down"), shown);
+  }
+
+  @Test
   void heartbeatsMakeAGatewayRefresh() throws Exception {
     try (var gateway = instance(Application.class, "tenure.check-interval=50ms")) {
       var monitor = new HeartbeatMonitor();
