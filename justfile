@@ -77,7 +77,7 @@ check-release: advisories
     server/packages/checks/macos.sh
     server/packages/checks/arm64.sh
 
-# Runs docs/kubernetes.md on the real cluster that `--context` names; `--help` lists what else it needs.
+# Runs docs/operations/kubernetes.md on the real cluster that `--context` names; `--help` lists what else it needs.
 check-pods *flags:
     server/packages/checks/pods.py {{ flags }}
 

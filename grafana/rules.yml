@@ -146,7 +146,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ with $labels.name }}The job {{ . }}{{ else }}A scheduled job{{ end }} has not started in time: see `tenure ls jobs`.'
-          runbook_url: 'docs/scheduled-jobs.md#overdue-and-failed-jobs'
+          runbook_url: 'docs/guides/scheduled-jobs.md#overdue-and-failed-jobs'
       - alert: TenureJobFailed
         expr: 'max by (job, name) (tenure_job_failed{job=~".*(tenure|etcd).*"} and on (job, instance) etcd_server_is_leader == 1) > 0 or on (job) max by (job) (tenure_jobs_failed{job=~".*(tenure|etcd).*"} and on (job, instance) etcd_server_is_leader == 1) > 0'
         for: 1m
@@ -154,7 +154,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ with $labels.name }}The job {{ . }}{{ else }}A scheduled job{{ end }} has failed or was interrupted: see `tenure ls jobs`.'
-          runbook_url: 'docs/scheduled-jobs.md#overdue-and-failed-jobs'
+          runbook_url: 'docs/guides/scheduled-jobs.md#overdue-and-failed-jobs'
       - alert: TenureProblemsIncomplete
         expr: 'min by (job) (tenure_problems_incomplete{job=~".*(tenure|etcd).*"} unless etcd_server_has_leader == 0) > 0'
         for: 1h

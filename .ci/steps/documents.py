@@ -331,7 +331,7 @@ PAGES = {
         environment={"PIP_CONSTRAINT": "constraints"},
         test="lock_client.py",
     ),
-    "docs/elect-a-primary.md": Page(
+    "docs/guides/elect-a-primary.md": Page(
         {
             "final_rank=": Skip("it outlines a call in node.py, which the page runs"),
             "sequenceDiagram": Skip("it is a diagram"),

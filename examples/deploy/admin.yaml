@@ -1,4 +1,4 @@
-# A pod in which an administrator runs `tenure`; see docs/kubernetes.md. Whoever may execute commands
+# A pod in which an administrator runs `tenure`; see docs/operations/kubernetes.md. Whoever may execute commands
 # in it has the role root, so delete it after use.
 apiVersion: v1
 kind: Pod

@@ -1,4 +1,4 @@
-# An application with one leader and one standby; see docs/kubernetes.md.
+# An application with one leader and one standby; see docs/operations/kubernetes.md.
 apiVersion: v1
 kind: Service
 metadata:

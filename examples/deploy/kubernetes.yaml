@@ -1,4 +1,4 @@
-# Runs a cluster of three members on Kubernetes, with TLS and authentication. docs/kubernetes.md says
+# Runs a cluster of three members on Kubernetes, with TLS and authentication. docs/operations/kubernetes.md says
 # how to make the certificates, and how to restart, add and replace members. Set the image and the size
 # of the volumes here and in kubernetes-init.yaml. Then create the cluster, once:
 #

@@ -1,5 +1,5 @@
 # Saves the data of the stopped member tenure-0 as survivor.db on the claim `backups`; see
-# docs/recovery.md.
+# docs/operations/recovery.md.
 apiVersion: v1
 kind: Pod
 metadata:

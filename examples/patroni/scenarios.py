@@ -313,7 +313,7 @@ def wait_turns(cluster: Cluster, holders: list[Holder]) -> None:
 
 
 def lose_and_restore(cluster: Cluster, backup: Path, first: Program) -> None:
-    """Destroys the members' data, and follows docs/recovery.md up to their start."""
+    """Destroys the members' data, and follows docs/operations/recovery.md up to their start."""
     for member in cluster.members:
         member.signal(signal.SIGKILL)
     for member in cluster.members:

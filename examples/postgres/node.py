@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Runs a PostgreSQL node, as the primary if it is elected and as a standby otherwise.
 
-docs/elect-a-primary.md explains why no acknowledged transaction is lost.
+docs/guides/elect-a-primary.md explains why no acknowledged transaction is lost.
 """
 
 import argparse
@@ -20,7 +20,7 @@ from database import NAME, Database
 from processes import DatabaseError, Server
 
 ELECTION = "db/main"
-GUIDE = "docs/elect-a-primary.md"
+GUIDE = "docs/guides/elect-a-primary.md"
 TTL_SECONDS = 6
 #: Limits each call, so that an outage of Tenure does not keep the primary from its checks.
 CALL_SECONDS_MAX = 2

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs one of three Redis nodes, as the primary if it is elected and as a replica otherwise. Exits
-# when Redis does. docs/elect-a-primary.md explains why a write that `WAIT 1` has confirmed survives.
+# when Redis does. docs/guides/elect-a-primary.md explains why a write that `WAIT 1` has confirmed survives.
 set -euo pipefail
 [[ $# = 3 && $1 = n[123] ]] || { echo "usage: node.sh n1|n2|n3 HOST:PORT DIRECTORY" >&2; exit 2; }
 name=$1 address=$2 status=0

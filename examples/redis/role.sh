@@ -30,7 +30,7 @@ check_epoch() {
   current=$(tenure show "$ELECTION" --output json | sed -n 's/.*"epoch":\([0-9]*\).*/\1/p')
   ((${current:-0} < known)) || return 0
   die "$ELECTION is at epoch ${current:-0}, but this node has seen epoch $known;" \
-    'see "When epochs go back" in docs/elect-a-primary.md'
+    'see "When epochs go back" in docs/guides/elect-a-primary.md'
 }
 
 # Makes Redis a replica without a primary and without replicas. It keeps its data and its offset.

@@ -55,7 +55,7 @@ pub enum Error {
         "member {0} has already been bootstrapped: its data directory has lost its data; check \
          --data-dir and its mount, or run `tenure member replace {0}` (or etcdctl member remove and member add), then \
          start it with an empty --data-dir and --initial-cluster-state=existing. If a majority lost its \
-         data, recover the cluster (docs/recovery.md). If you are restoring a backup, stop the members that \
+         data, recover the cluster (docs/operations/recovery.md). If you are restoring a backup, stop the members that \
          still have their old data, start the restored one, and start this one again"
     )]
     AlreadyBootstrapped(MemberId),

@@ -109,7 +109,7 @@ pub enum Error {
     #[error(
         "this data directory is a copy of that of member {member}, which was found running elsewhere; a new member \
          needs an empty --data-dir. If the original is lost, replace it (tenure member replace), or save and \
-         restore this copy (docs/recovery.md). If the other process is the copy, or the host from which this \
+         restore this copy (docs/operations/recovery.md). If the other process is the copy, or the host from which this \
          member has moved, keep this directory: stop that process, and delete {}",
         marker.display()
     )]

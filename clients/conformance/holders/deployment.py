@@ -254,7 +254,7 @@ class Deployment(Cluster):
         await self.operate("snapshot", "save", "backup.db")
 
     async def restore_backup(self, ttl: int) -> None:
-        """Lose all members, and follow "Restore a backup" in docs/recovery.md. Holders have this TTL."""
+        """Lose all members, and follow the manual's "Restore a backup". Holders have this TTL."""
         for member in list(self.processes):
             self.kill(member)
             shutil.rmtree(self.home / self.names[member])

@@ -1,4 +1,4 @@
-"""HAProxy in front of the members, as "Behind a proxy" in docs/production.md describes it."""
+"""HAProxy in front of the members, as "Behind a proxy" in docs/operations/production.md describes it."""
 
 import re
 import subprocess

@@ -16,17 +16,17 @@ userSecretPrefix: ""
 # of another one. It cannot be changed later.
 fullnameOverride: ""
 
-# Number of members, normally 1, 3 or 5. To change it later, follow docs/kubernetes.md.
+# Number of members, normally 1, 3 or 5. To change it later, follow docs/operations/kubernetes.md.
 members: 3
 # With `wait`, members without data wait for their cluster, which `helm install` creates once. With
 # `existing`, they exit instead. With `new`, they may found one, until the first `helm upgrade`.
 clusterState: wait
-# Creates the cluster under `helm template`, as docs/kubernetes.md describes. No member runs while
+# Creates the cluster under `helm template`, as docs/operations/kubernetes.md describes. No member runs while
 # this is set.
 init: false
 
 # With `RollingUpdate`, an upgrade restarts the members, and is refused while one is not ready.
-# With `OnDelete`, you restart them as docs/kubernetes.md describes. Choose that for Argo CD and
+# With `OnDelete`, you restart them as docs/operations/kubernetes.md describes. Choose that for Argo CD and
 # other users of `helm template`, under which the chart cannot see the members.
 updateStrategy: RollingUpdate
 # Allows one upgrade although a member is not ready. The refusal names the number to set.
@@ -115,7 +115,7 @@ backup:
 
 restore:
   # A backup on `backup.claim` to restore onto the first member's volume. No member runs while this
-  # is set. Follow docs/recovery.md.
+  # is set. Follow docs/operations/recovery.md.
   file: ""
   # The ID of a lost cluster other than the backup's, whose members must stop if they return. Quote it.
   replaces: ""

@@ -13,7 +13,7 @@ pub(super) const GRACE_S: i64 = 1_800;
 /// daylight saving time.
 pub const JITTER_DIVISOR: i64 = 20;
 
-/// The latest run of a job. docs/scheduled-jobs.md describes the fields. Version 0.2.0 neither
+/// The latest run of a job. docs/guides/scheduled-jobs.md describes the fields. Version 0.2.0 neither
 /// writes nor preserves those after `error`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {

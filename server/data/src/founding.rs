@@ -424,7 +424,7 @@ impl fmt::Display for Wait {
             Wait::ExistingData(address, cluster) => write!(
                 f,
                 "this member is from `tenure init`, but {address} has the data of cluster {cluster}; to keep that \
-                 data, empty this member's directory and follow docs/recovery.md; to discard it, stop that \
+                 data, empty this member's directory and follow docs/operations/recovery.md; to discard it, stop that \
                  member and move its directory aside"
             ),
             Wait::Unlisted(address) => write!(

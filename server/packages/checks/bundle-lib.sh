@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Definitions for the checks that follow docs/production.md on the hosts of hosts.sh.
+# Definitions for the checks that follow docs/operations/production.md on the hosts of hosts.sh.
 
 home="$(mktemp -d)"
 # The administrator's machine, which also stores the backups.

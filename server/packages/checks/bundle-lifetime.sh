@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Follows docs/production.md on hosts with systemd: upgrades a stopped bundle of 0.4.0. A lock and
+# Follows docs/operations/production.md on hosts with systemd: upgrades a stopped bundle of 0.4.0. A lock and
 # Patroni's primary must then survive another package, a renewal of the certificates, a rotation of the
 # CA and a changed setting. Needs root, and takes a few minutes.
 #

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Follows docs/production.md on hosts with systemd: sets up three members, grows to five, replaces
+# Follows docs/operations/production.md on hosts with systemd: sets up three members, grows to five, replaces
 # one, and recovers from the loss of the majority. Needs root, and takes a few minutes.
 #
 #   bundle.sh [DEBIAN_PACKAGE]    by default, that in dist/

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs docs/kubernetes.md, and the chart's part of docs/recovery.md, on a real cluster.
+"""Runs docs/operations/kubernetes.md, and the chart's part of docs/operations/recovery.md, on a real cluster.
 
 It works in new namespaces of the given context, and deletes them. It needs kubectl, helm and tenure
 on the PATH, volumes for about twenty claims, and 40 minutes.
@@ -21,7 +21,7 @@ from datetime import datetime
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
-PAGES = "".join((ROOT / "docs" / name).read_text() for name in ("kubernetes.md", "recovery.md"))
+PAGES = "".join((ROOT / "docs/operations" / name).read_text() for name in ("kubernetes.md", "recovery.md"))
 BLOCKS = [textwrap.dedent(block) for block in re.findall(r"```sh\n(.*?) *```", PAGES, re.DOTALL)]
 TIMEOUT_SECONDS = 600
 HOLDERS = 10

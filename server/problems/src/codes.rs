@@ -81,7 +81,7 @@ impl Code {
 codes! {
     ForeignCluster "foreign-cluster" Error Member
         "pass all current and former hosts to `tenure doctor --endpoints`, and stop the cluster that \
-         clients must not use; see \"Lost hosts return\" in docs/recovery.md";
+         clients must not use; see \"Lost hosts return\" in docs/operations/recovery.md";
     Corrupt "corrupt" Error Member
         "stop it, move its data directory away, run `tenure member replace {}` and start it; then run \
          `tenure alarm disarm`";

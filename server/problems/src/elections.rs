@@ -26,12 +26,12 @@ const ACCEPT_LOSS: &str = "start or repair the missing candidates; if they are l
 const LIST_REPLICAS: &str =
     "run `tenure policy election {} --replicas ID,...` with the IDs of its candidates";
 const RAISE_QUORUM: &str = "run `tenure policy election {} --quorum N` with a majority of the replicas";
-const STOP_UNLISTED: &str = "stop it, or list it by \"Add or remove a replica\" in docs/elect-a-primary.md; a \
+const STOP_UNLISTED: &str = "stop it, or list it by \"Add or remove a replica\" in docs/guides/elect-a-primary.md; a \
     failover can lose the commits that it acknowledges";
 const PASS_EPOCHS: &str = "start or repair the missing candidates; if they have seen a later epoch, run \
     `tenure policy election {} --replicas ID,... --after-epoch N` with the greatest that any has seen";
 const REPAIR_REPLICAS: &str = "see `tenure why {}` and the candidates' logs; if their data is lost, follow \
-    \"Lost replicas\" in docs/elect-a-primary.md";
+    \"Lost replicas\" in docs/guides/elect-a-primary.md";
 const REPAIR_CANDIDATES: &str = "start an eligible candidate, or see `tenure why {}` for the reasons";
 const STOP_DUPLICATE: &str = "unless it has just restarted, stop one of them; two databases with one ID can \
     acknowledge a commit that a failover loses";

@@ -23,7 +23,7 @@ pub const STALL_S: f64 = 2.0;
 const VALIDITY_ERROR_S: f64 = 3.0 * 86_400.0;
 
 const ROTATE_CA: &str = "replace the CA, in a bundle with `tenure secure --rotate-ca trust`, then `issue` and \
-    `retire`; see \"Rotate the CA\" in docs/production.md";
+    `retire`; see \"Rotate the CA\" in docs/operations/production.md";
 
 const WAIT_FOR_COPY: &str =
     "let it copy the data, which a restart would begin anew; its log and its /readyz say what it waits for";

@@ -60,7 +60,7 @@ UTF-8, or UTF-16 with a byte-order mark. A file without settings causes a warnin
 **Check.** `tenured config check [FILE] [flags]` prints the effective settings and their sources as
 a configuration file. If there are errors, it prints all of them and exits with 1 or 2.
 
-[Recovery](../recovery.md) explains `--force-new-cluster`, `--revision-skip` and `--recovery-wait`.
+[Recovery](../operations/recovery.md) explains `--force-new-cluster`, `--revision-skip` and `--recovery-wait`.
 ";
 
 pub fn page() -> String {

@@ -179,6 +179,52 @@ fn index_lists_every_page() {
     violations.assert_none();
 }
 
+#[test]
+fn pages_lie_in_the_folder_of_their_section_of_the_index() {
+    let folders = [
+        ("## Build an application", "guides/"),
+        ("## Run a cluster", "operations/"),
+        ("## Reference", "reference/"),
+        ("## Internals", "internals/"),
+    ];
+    // Installed alerts link to this page.
+    let exception = "troubleshooting.md";
+
+    let mut violations = Violations::new("move the page into the folder of its section");
+    let index = read("docs/README.md");
+    for (line, link) in links(&index).iter().filter(|(_, link)| !link.starts_with("../") && link != exception)
+    {
+        let Some(heading) = index.lines().take(*line).filter(|text| text.starts_with("## ")).last() else {
+            continue;
+        };
+        let (_, folder) = folders.iter().find(|(section, _)| *section == heading).expect("a known section");
+        if !link.starts_with(folder) {
+            violations.add("docs/README.md", *line, &format!("{link} is not in {folder}"));
+        }
+    }
+
+    violations.assert_none();
+}
+
+#[test]
+fn messages_and_comments_name_pages_that_exist() {
+    let mut violations = Violations::new("write the page's current path");
+    for file in sources() {
+        for (line, text) in numbered(&file.text) {
+            let words =
+                text.split(|character: char| !character.is_alphanumeric() && !"/.-".contains(character));
+            let paths = words.map(|word| word.trim_end_matches('.'));
+            for path in paths.filter(|word| word.starts_with("docs/") && word.ends_with(".md")) {
+                if !root().join(path).exists() {
+                    violations.add(&file.path, line, &format!("{path} does not exist"));
+                }
+            }
+        }
+    }
+
+    violations.assert_none();
+}
+
 /// Returns each package that Cargo resolves for this selection, with its features.
 fn packages_with_features(selection: &[&str], edges: &str) -> BTreeSet<String> {
     let mut cargo = std::process::Command::new(env!("CARGO"));

@@ -5,7 +5,7 @@
 {{- end }}
 {{- else }}
 {{- if not (include "tenure.seesCluster" .) }}
-{{- fail "createCertificates cannot keep its CA under `helm template`, Argo CD or --dry-run=client: use --dry-run=server, or cert-manager as docs/kubernetes.md describes" }}
+{{- fail "createCertificates cannot keep its CA under `helm template`, Argo CD or --dry-run=client: use --dry-run=server, or cert-manager as docs/operations/kubernetes.md describes" }}
 {{- end }}
 {{- $name := include "tenure.prefix" . }}
 {{- $namespace := .Release.Namespace }}

@@ -62,7 +62,7 @@ installed size is read from that flag, because `kubectl scale` may have changed 
 
 {{- $step := sub $members $installed }}
 {{- if and (ne $step 0) (or (eq $state "new") (gt $step 1) (lt $step -1)) }}
-{{- fail (printf "cannot change members from %d to %d: add or remove one member at a time; see docs/kubernetes.md" $installed $members) }}
+{{- fail (printf "cannot change members from %d to %d: add or remove one member at a time; see docs/operations/kubernetes.md" $installed $members) }}
 {{- end }}
 
 {{- /*
@@ -74,7 +74,7 @@ quorum to lose. The override names one revision, so that --reuse-values does not
 {{- $staying := min $members (int $statefulSet.spec.replicas) }}
 {{- $isRepair := eq (int .Values.repairRevision) .Release.Revision }}
 {{- if and (eq $strategy "RollingUpdate") (gt $ready 0) (lt $ready $staying) (not $isRepair) }}
-{{- fail (printf "only %d of %d members are ready, and an upgrade would stop another one: repair the member first, or if this upgrade is the repair, add --set repairRevision=%d and afterwards run `kubectl delete pod %s`; see docs/kubernetes.md" $ready $staying .Release.Revision (include "tenure.unreadyPods" .)) }}
+{{- fail (printf "only %d of %d members are ready, and an upgrade would stop another one: repair the member first, or if this upgrade is the repair, add --set repairRevision=%d and afterwards run `kubectl delete pod %s`; see docs/operations/kubernetes.md" $ready $staying .Release.Revision (include "tenure.unreadyPods" .)) }}
 {{- end }}
 
 {{- if and .Values.init (gt $ready 0) }}
@@ -90,7 +90,7 @@ quorum to lose. The override names one revision, so that --reuse-values does not
 {{- end }}
 
 {{- if and $restoring (eq $state "new") }}
-{{- fail "a restore needs clusterState=wait, or the members without data could found an empty cluster; see docs/recovery.md" }}
+{{- fail "a restore needs clusterState=wait, or the members without data could found an empty cluster; see docs/operations/recovery.md" }}
 {{- end }}
 
 {{- if $restoring }}
@@ -98,8 +98,8 @@ quorum to lose. The override names one revision, so that --reuse-values does not
 {{- $claims := include "tenure.claims" . | splitList " " | compact }}
 {{- if $job }}{{ $claims = without $claims (printf "data-%s-0" $name) }}{{ end }}
 {{- if $claims }}
-{{- fail (printf "cannot restore while members have volumes (%s): to replace the whole cluster, stop it and delete these claims as docs/recovery.md describes; otherwise unset restore.file" (join " " $claims)) }}
+{{- fail (printf "cannot restore while members have volumes (%s): to replace the whole cluster, stop it and delete these claims as docs/operations/recovery.md describes; otherwise unset restore.file" (join " " $claims)) }}
 {{- end }}
 {{- else if and $job (not ($job.status).succeeded) }}
-{{- fail (printf "cannot start the members, because the restore has not succeeded: wait for it, or see `kubectl logs job/%s` and docs/recovery.md" $jobName) }}
+{{- fail (printf "cannot start the members, because the restore has not succeeded: wait for it, or see `kubectl logs job/%s` and docs/operations/recovery.md" $jobName) }}
 {{- end }}

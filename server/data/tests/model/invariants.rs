@@ -8,7 +8,7 @@
 //! 6. A client's token and login never reappear under the id that it has pinned. This follows from 1
 //!    and 5; the client libraries test that they notice another id.
 //!
-//! Only the limits in docs/recovery.md are excused, each by a function below.
+//! Only the limits in docs/operations/recovery.md are excused, each by a function below.
 
 use crate::world::{Directory, Host, Hosts, Model, Phase, State, members};
 

@@ -1,5 +1,5 @@
-//! An operator who changes the replicas and the quorum of an election as docs/elect-a-primary.md says, and
-//! accepts losses as `tenure doctor` advises.
+//! An operator who changes the replicas and the quorum of an election as docs/guides/elect-a-primary.md says,
+//! and accepts losses as `tenure doctor` advises.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Runs the commands of docs/recovery.md on real members, and the variants that the page describes.
+//! Runs the commands of docs/operations/recovery.md on real members, and the variants that the page
+//! describes.
 
 use std::path::Path;
 use std::process::Command;
@@ -6,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::*;
 
-const PAGE: &str = include_str!("../../../../../docs/recovery.md");
+const PAGE: &str = include_str!("../../../../../docs/operations/recovery.md");
 
 /// Runs the `sh` blocks of a section. Their first line says on which hosts they run. `backups` is
 /// the working directory, and `systemctl` stands for the start or stop of a member.

@@ -112,7 +112,7 @@ impl Replace {
             Error::Unavailable(_) | Error::Untrusted(_) | Error::Unknown(_) => {
                 let text = format!(
                     "cannot list the members: {error}; nothing was changed. Replacing a member needs a quorum; if a \
-                     majority has lost its data, follow docs/recovery.md"
+                     majority has lost its data, follow docs/operations/recovery.md"
                 );
                 Failure::unreachable(text)
             }

@@ -143,7 +143,7 @@ fn missing_leader(cluster: &Cluster) -> Vec<Finding> {
 
 fn missing_quorum(cluster: &Cluster) -> Finding {
     const START: &str = "start the other members, unless a recovery has replaced this cluster; if their data \
-        is permanently lost, follow docs/recovery.md";
+        is permanently lost, follow docs/operations/recovery.md";
     let remedy = match cluster.headcount {
         // Members without a cluster are being founded or recovered, and must not be forced.
         _ if cluster.is_starting => {
@@ -184,7 +184,7 @@ fn missing_members(cluster: &Cluster) -> impl Iterator<Item = Finding> {
         let if_lost = if cluster.is_confirmed && cluster.responding_voters() >= cluster.quorum() {
             format!("run `tenure member replace {}` first", member.label())
         } else {
-            "see docs/recovery.md".to_owned()
+            "see docs/operations/recovery.md".to_owned()
         };
         let remedy = format!(
             "start it, or resume it; if it has lost its data, {if_lost}; if it is running, check its \
@@ -211,7 +211,7 @@ fn revision_ahead(cluster: &Cluster, now_ms: u64) -> Option<Finding> {
                  repeat after the next recovery"
             ),
             "check the clocks of this host and of the members; if they are right, see \"Revisions and \
-             fencing tokens\" in docs/recovery.md",
+             fencing tokens\" in docs/operations/recovery.md",
         )
     })
 }

@@ -8,11 +8,11 @@ pub fn examine(overview: &Overview) -> Vec<Finding> {
     let splits = overview.splits.iter().map(|split| {
         let remedy = if split.code == DIFFERENT_CLUSTERS {
             "clients that mix two clusters can hold the same lock twice: if one was meant to replace the other, \
-             compare their origins and keys, and see \"Lost hosts return\" in docs/recovery.md; if they are \
+             compare their origins and keys, and see \"Lost hosts return\" in docs/operations/recovery.md; if they are \
              unrelated, correct the list of endpoints"
         } else {
             "clients can hold the same lock twice: compare the sides with `tenure endpoint status`, stop the \
-             members of all but one side, and move their data directories aside; see docs/recovery.md"
+             members of all but one side, and move their data directories aside; see docs/operations/recovery.md"
         };
         error(split.code, split.problem.clone(), remedy)
     });
@@ -29,7 +29,7 @@ pub fn examine(overview: &Overview) -> Vec<Finding> {
         error(
             "member-waiting",
             format!("{subject} is not serving clients yet: {reason}"),
-            "the member starts to serve once this reason is gone; see \"A member waits\" in docs/recovery.md",
+            "the member starts to serve once this reason is gone; see \"A member waits\" in docs/operations/recovery.md",
         )
     });
 
