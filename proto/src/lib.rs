@@ -21,6 +21,10 @@
 //! `granted_ttl`, `peerURLs` is `peer_urls`, `HashKVRequest` is `HashKvRequest`, `Permission.Type`
 //! is `permission::Type`. `bytes` fields are [`bytes::Bytes`], and maps are `BTreeMap`.
 
+mod quorum;
+
+pub use quorum::majority;
+
 /// All compiled files and their imports, as an encoded `google.protobuf.FileDescriptorSet`.
 /// Includes options such as the HTTP rules, but no comments.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
