@@ -1,6 +1,6 @@
 //! Protobuf messages of etcd's v3 API, of Tenure's own API, and of the members' log and peer
-//! protocol. Every other crate may depend on this one, and it depends on none of them. It contains
-//! neither gRPC services (see `tenure-grpc`) nor JSON.
+//! protocol. Every other crate may depend on this one, and it depends on none of them. It also has the
+//! few rules that the server and its clients share. The gRPC services are in `tenure-grpc`.
 //!
 //! ```text
 //! proto/
@@ -21,7 +21,9 @@
 //! `granted_ttl`, `peerURLs` is `peer_urls`, `HashKVRequest` is `HashKvRequest`, `Permission.Type`
 //! is `permission::Type`. `bytes` fields are [`bytes::Bytes`], and maps are `BTreeMap`.
 
+pub mod job;
 mod quorum;
+pub mod registry;
 
 pub use quorum::majority;
 
@@ -59,6 +61,14 @@ macro_rules! generated {
 /// Stored key-value pairs and the events that change them.
 pub mod mvccpb {
     generated!("mvccpb");
+
+    /// The changes of one revision to the watched keys.
+    #[derive(Clone, Debug, PartialEq)]
+    pub struct Change {
+        pub revision: i64,
+        /// Never empty. Deletions have only a key and a revision.
+        pub events: Vec<Event>,
+    }
 }
 
 /// Users, roles and permissions.

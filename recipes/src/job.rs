@@ -5,13 +5,13 @@
 //! record.
 
 mod calls;
+mod due;
 mod period;
-mod record;
 mod retire;
 mod slot;
 
 pub use calls::{Latest, Start, check, finish, inspect, note_skip, start};
+pub use due::{JITTER_DIVISOR, is_overdue, late_unix_ms, missed, overdue_unix_ms};
 pub use period::{Zone, format_time};
-pub use record::{JITTER_DIVISOR, Record, RunState};
 pub use retire::retire;
 pub use slot::{Claim, Runner, Slot};

@@ -2,7 +2,7 @@
 //! changes are compare-and-swap transactions, waiting is watching, and everything that lasts for a
 //! time is a lease.
 //!
-//! The server, clients and tests run the same code on different stores, so it only uses
+//! The server and the tests run the same code on different stores, so it only uses
 //! [`Primitives`]. It starts no tasks, sets no timers, reads no clock and opens no connections.
 //! Callers limit how long they wait.
 

@@ -1,12 +1,12 @@
 //! The interface between a recipe and its store: transactions, ranges, watches and leases, in
-//! etcd's messages. A store can be in memory, a member, or a connection to one; recipes must not
-//! depend on which.
+//! etcd's messages. A store can be a member, or in a test's memory; recipes must not depend on which.
 
 use std::future::Future;
 
 use bytes::Bytes;
 use tenure_proto::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
-use tenure_proto::mvccpb::{Event, KeyValue};
+pub use tenure_proto::mvccpb::Change;
+use tenure_proto::mvccpb::KeyValue;
 
 use crate::key::derived_lease;
 use crate::outage::{Cause, Outage};
@@ -183,14 +183,6 @@ pub trait Changes: Send + 'static {
     fn reached(&self) -> i64 {
         0
     }
-}
-
-/// The changes of one revision to the watched keys.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Change {
-    pub revision: i64,
-    /// Never empty. Deletions have only a key and a revision.
-    pub events: Vec<Event>,
 }
 
 /// Times of a lease in seconds.

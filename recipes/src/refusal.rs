@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use tenure_proto::job::InvalidRecord;
+
 use crate::primitives::Failure;
 
 /// Error of a recipe.
@@ -24,6 +26,12 @@ pub struct Refusal {
     pub text: String,
     /// Machine-readable details by name.
     pub details: BTreeMap<&'static str, String>,
+}
+
+impl From<InvalidRecord> for Error {
+    fn from(InvalidRecord(text): InvalidRecord) -> Error {
+        Refusal::new(Reason::InvalidRun, text).into()
+    }
 }
 
 /// Machine-readable reason. The names are part of the API; see [`Reason::name`].

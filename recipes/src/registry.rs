@@ -38,7 +38,6 @@ mod remote;
 mod retire;
 mod selector;
 mod standby;
-mod traffic;
 mod validate;
 
 use std::sync::{Arc, Mutex};
@@ -54,7 +53,7 @@ pub use checks::{KeyChange, ServiceCheck, affected};
 pub use departures::DEPARTURES_MAX;
 pub use follow::{Follow, Update};
 pub use host_drains::{host_drain_key, host_drain_range};
-pub use hosts::{HostIndex, host_names, normalize_host};
+pub use hosts::{HostIndex, host_names};
 pub use instance::FAILURES_KEPT;
 pub use instance::StoredInstance;
 pub use instance::is_starting;
@@ -62,11 +61,8 @@ pub use lookup::ServiceView;
 pub use mirror::{Delta, InstanceChange, Mirror};
 pub use policy::Policy as EffectivePolicy;
 pub use projection::prefix as projection_prefix;
-pub use remote::{
-    CheckedServices, interval_ms, starting_interval_ms, timeout_ms, validate as validate_check,
-};
+pub use remote::{CheckedServices, interval_ms, timeout_ms, validate as validate_check};
 pub use selector::{has_tag, selects};
-pub use traffic::shares as traffic_shares;
 pub use validate::register as validate_registration;
 
 /// Maximum number of heartbeats per message.

@@ -3,7 +3,6 @@
 //! ```text
 //! kv  key  txn  watch  lease  members   features of every etcd server
 //! users                                 users, roles and permissions
-//! remote                                the same features, as `tenure_recipes` uses them
 //! admin                                 calls for operators
 //! stubs                                 the gRPC clients of Tenure's own services
 //! ```
@@ -13,7 +12,6 @@ pub(crate) mod key;
 pub(crate) mod kv;
 pub(crate) mod lease;
 pub(crate) mod members;
-pub(crate) mod remote;
 pub(crate) mod stubs;
 pub(crate) mod txn;
 pub(crate) mod users;

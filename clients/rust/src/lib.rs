@@ -69,7 +69,7 @@ use std::time::Duration;
 /// The protocol's messages, some of which appear in this crate's types.
 pub use tenure_proto as proto;
 /// The changes of one revision, as a watch reports them.
-pub use tenure_recipes::Change;
+pub use tenure_proto::mvccpb::Change;
 
 /// An event of an election, as [`Observer`] reports it.
 pub use tenure_proto::tenure::v1::election_event::Event as ObserverEvent;
@@ -83,7 +83,6 @@ pub use api::key::end_of_prefix;
 pub use api::kv::{Delete, Found, Get, Kv, Put};
 pub use api::lease::{LeaseTtl, Leases};
 pub use api::members::Members;
-pub use api::remote::Remote;
 pub use api::txn::{Outcome, Txn, when};
 pub use api::users::Users;
 pub use api::watch::{Watch, WatchBuilder};

@@ -1,5 +1,5 @@
 //! Locks, elections, jobs and the registry, as applications use them. Their state machines are in
-//! `tenure_recipes` and run on the server.
+//! the crate `tenure-recipes` and run on the server.
 //!
 //! ```text
 //! lock  election  observer  rank       code that runs while a lock or a term is held

@@ -1,10 +1,10 @@
 //! Reads and writes a job's record. Reads are linearizable. A write requires the record that was
 //! read, and a start or result also the holder's grant, so a delayed copy of a call changes nothing.
 
+use tenure_proto::job::{Record, RunState};
 use tenure_proto::tenure::v1::FinishJobRequest;
 use tenure_proto::tenure::v1::check_job_response::Outcome;
 
-use super::record::{Record, RunState};
 use super::slot::{Claim, Runner, Slot};
 use crate::key::Root;
 use crate::lock;

@@ -1,8 +1,8 @@
 //! Deletes the record of a job that is no longer scheduled.
 
+use tenure_proto::job::Record;
 use tenure_proto::tenure::v1::retire_response::Outcome;
 
-use super::record::Record;
 use crate::lock::keys::{Keys, ORIGINAL, UPGRADED};
 use crate::reads::{Freshness, Reads};
 use crate::step::Step;

@@ -6,8 +6,10 @@
 
 use tenure_proto::tenure::v1::JobTrigger;
 
+use tenure_proto::job::{Record, RunState, check_slot};
+
+use super::due::GRACE_S;
 use super::period::{Zone, format_time};
-use super::record::{GRACE_S, Record, RunState, check_slot};
 use crate::planted::{self, Bug};
 use crate::refusal::{Reason, Refusal};
 

@@ -10,13 +10,14 @@
 use prost::Message;
 use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_proto::mvccpb::KeyValue;
+use tenure_proto::registry::normalize_host;
 use tenure_proto::tenure::v1::drain::End;
 use tenure_proto::tenure::v1::{
     Drain, HostDrain, ListHostDrainsRequest, ListHostDrainsResponse, Registration, SetHostDrainRequest,
     SetHostDrainResponse,
 };
 
-use super::hosts::{host_names, normalize_host};
+use super::hosts::host_names;
 use super::keys::Range;
 use super::{Attempts, Registry, response_header, validate};
 use crate::check;

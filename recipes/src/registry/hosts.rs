@@ -3,16 +3,8 @@
 use core::net::IpAddr;
 use std::collections::BTreeMap;
 
+use tenure_proto::registry::normalize_host;
 use tenure_proto::tenure::v1::Registration;
-
-/// Returns the form in which the spellings of one name or address are equal.
-pub fn normalize_host(host: &str) -> String {
-    let bare = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(host);
-    match bare.parse::<IpAddr>() {
-        Ok(address) => address.to_canonical().to_string(),
-        Err(_) => host.trim_end_matches('.').to_ascii_lowercase(),
-    }
-}
 
 /// Returns the distinct, normalized names of an instance's host, the most reliable first: its label
 /// `host`, its machine, the name in an id of the form HOST:PORT, and its first endpoint's host.

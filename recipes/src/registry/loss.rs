@@ -9,10 +9,11 @@
 //! By default, one live instance is enough. A policy with a `max_loss_percent` needs the rest of
 //! that share. Only counts decide, so no clock matters.
 
+use tenure_proto::registry::traffic_shares;
 use tenure_proto::tenure::v1::InstanceRecord;
 
+use super::instance;
 use super::policy::Policy;
-use super::{instance, traffic};
 
 /// Counts of a service's instances.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -54,7 +55,7 @@ impl Evidence {
         let candidates: Vec<_> = instances.filter(|(record, _)| instance::is_in_service(record)).collect();
         let has_live = candidates.iter().any(|(_, is_alive)| *is_alive);
 
-        let receivers = traffic::shares(candidates, |(record, _)| instance::weight(record));
+        let receivers = traffic_shares(candidates, |(record, _)| instance::weight(record));
         let alive = receivers.iter().map(|(_, (_, is_alive))| u32::from(*is_alive)).sum();
         Evidence { has_live, receivers: receivers.len(), alive }
     }

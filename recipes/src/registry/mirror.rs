@@ -9,13 +9,13 @@ use prost::Message;
 use rpds::RedBlackTreeMapSync;
 use tenure_proto::mvccpb::event::EventType;
 use tenure_proto::mvccpb::{Event, KeyValue};
+use tenure_proto::registry::traffic_shares;
 use tenure_proto::tenure::v1::watch_instances_response::{self as reply, Removal, removal};
 use tenure_proto::tenure::v1::{Health, Instance, InstanceSelector, Protection};
 
 use super::instance::StoredInstance;
 use super::keys::{InstanceKey, Keys, ParsedKey, ServiceKey};
 use super::selector::selects;
-use super::traffic;
 use crate::primitives::Change;
 use crate::views::State;
 
@@ -132,7 +132,7 @@ impl Mirror {
         let own = self.after((service.to_owned(), String::new())).take_while(|(place, _)| place.0 == service);
         let routable = own.map(|(_, instance)| instance).filter(|instance| instance.routable);
 
-        let receivers = traffic::shares(routable, |instance| instance.weight);
+        let receivers = traffic_shares(routable, |instance| instance.weight);
         let alive = receivers.iter().map(|(_, instance)| u32::from(!instance.stale)).sum();
         Some(Protection { alive, ..*protection })
     }

@@ -31,12 +31,6 @@ pub fn interval_ms(check: &HealthCheck) -> u64 {
     1_000 * u64::from(if check.every_s == 0 { DEFAULT_INTERVAL_S } else { check.every_s })
 }
 
-/// Returns the time until the next check of a local or remote instance that has never passed one, if
-/// its regular check is not due earlier.
-pub fn starting_interval_ms(starting_for_ms: u64) -> u64 {
-    (starting_for_ms / 10).max(1_000)
-}
-
 /// Refuses a limited user's registration if it would direct the headers of the check to a new address.
 pub(super) fn check_recipient(
     policy: &ServicePolicy,

@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 
 use prost::Message;
 use tenure_proto::mvccpb::KeyValue;
+use tenure_proto::registry::normalize_host;
 use tenure_proto::tenure::v1::retire_response::Outcome;
 use tenure_proto::tenure::v1::{HostDrain, InstanceRecord, Registration};
 
 use super::host_drains::host_drain_range;
-use super::hosts::{HostIndex, host_names, normalize_host};
+use super::hosts::{HostIndex, host_names};
 use super::instance::StoredInstance;
 use super::keys::{InstanceKey, ParsedKey, Range};
 use super::lookup::{LATEST, Scan};

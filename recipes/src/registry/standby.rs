@@ -6,13 +6,14 @@
 
 use std::collections::BTreeMap;
 
+use tenure_proto::registry::traffic_shares;
 use tenure_proto::tenure::v1::{InstanceRecord, Projection};
 
 use super::instance::{StoredInstance, weight};
 use super::keys::ServiceKey;
 use super::lookup::{LATEST, Scan};
 use super::projection::{self, PROJECTIONS_MAX, projected_keys};
-use super::{Registry, policy, traffic};
+use super::{Registry, policy};
 use crate::primitives::{Failure, NO_LEASE, Primitives};
 use crate::reads::{Freshness, Reads, read_keys};
 use crate::step::Step;
@@ -124,7 +125,7 @@ fn published_keys(instances: &[StoredInstance], projections: &[Projection]) -> B
     let mut published = BTreeMap::new();
     for prefix in projections.iter().filter_map(projection::prefix) {
         let candidates = weighted_keys.iter().filter(|((key, _), _)| key.starts_with(&prefix));
-        let receivers = traffic::shares(candidates, |(_, weight)| *weight);
+        let receivers = traffic_shares(candidates, |(_, weight)| *weight);
         published.extend(receivers.into_iter().map(|(_, (pair, _))| pair.clone()));
     }
     published

@@ -1,5 +1,6 @@
 //! Validates requests before anything is sent to the store.
 
+use tenure_proto::registry::normalize_host;
 use tenure_proto::tenure::v1::service_range::Which;
 use tenure_proto::tenure::v1::set_instance_request::Change;
 use tenure_proto::tenure::v1::{
@@ -8,7 +9,7 @@ use tenure_proto::tenure::v1::{
     SetInstanceRequest, SetServicePolicyRequest, WatchInstancesRequest,
 };
 
-use super::{HEARTBEATS_MAX, normalize_host, policy};
+use super::{HEARTBEATS_MAX, policy};
 use crate::check;
 use crate::refusal::{Reason, Refusal};
 

@@ -16,7 +16,9 @@ use std::cell::LazyCell;
 use bytes::Bytes;
 use prost::Message;
 use tenure_proto::internal::RefusedCandidate;
+use tenure_proto::job::{Record, RunState};
 use tenure_proto::tenure::v1;
+use tenure_recipes::job::{late_unix_ms, overdue_unix_ms};
 
 use census::{Census, CensusBuilder};
 pub use codes::{Code, Kind, Severity};
@@ -25,7 +27,6 @@ pub use forecast::Forecast;
 use locks::Locks;
 pub use refusals::Refusals;
 use services::Services;
-use tenure_recipes::job::{Record, RunState};
 use tenure_recipes::key::Root;
 use tenure_recipes::layout::{
     ElectionKey, InstanceKey, InternalKey, LockKey, RegistryKey, ServiceKey, Timer,
@@ -251,9 +252,9 @@ impl Examination {
         }
 
         let has_passed = |unix_ms: &i64| *unix_ms <= self.now_unix_ms;
-        if let Some(since) = run.overdue_unix_ms().filter(has_passed) {
+        if let Some(since) = overdue_unix_ms(run).filter(has_passed) {
             self.jobs.push(Problem::new(Code::JobOverdue, name, "is overdue").since(since));
-        } else if let Some(since) = run.late_unix_ms().filter(has_passed) {
+        } else if let Some(since) = late_unix_ms(run).filter(has_passed) {
             self.jobs
                 .push(Problem::new(Code::JobLate, name, "has not started at its usual time").since(since));
         }

@@ -10,9 +10,9 @@ use std::future::Future;
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
 use tenure_proto::internal::{Author, Claims, KeyClaim};
+use tenure_proto::job::Record;
 use tenure_proto::tenure::v1::history_entry::Kind;
 use tenure_recipes::etcd::line;
-use tenure_recipes::job::Record;
 use tenure_recipes::{Root, check};
 use tonic::Status;
 

@@ -10,11 +10,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use tenure_proto::internal::{CheckResult, CheckTarget};
+use tenure_proto::registry::starting_interval_ms;
 use tenure_proto::tenure::v1::heartbeat_result::Outcome;
 use tenure_proto::tenure::v1::{
     DeregisterRequest, Health, HealthCheck, Heartbeat, HeartbeatResult, Instance, LatestCheck, ServicePolicy,
 };
-use tenure_recipes::registry::{interval_ms, starting_interval_ms};
+use tenure_recipes::registry::interval_ms;
 
 /// Number of members that must confirm a failure.
 const CONFIRMATIONS: usize = 2;

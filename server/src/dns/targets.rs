@@ -13,7 +13,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use hickory_proto::rr::RecordType;
-use tenure_recipes::registry::traffic_shares;
+use tenure_proto::registry::traffic_shares;
 
 use super::LEADER_TTL_S;
 use super::target::{Host, Target};

@@ -14,12 +14,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use tenure_proto::registry::traffic_shares;
 use tenure_proto::tenure::v1::{
     Endpoint, Health, Instance, InstanceSelector, ListServicesRequest, LookupRequest, LookupResponse,
     Protection, ServiceRange, service_range,
 };
 use tenure_recipes::Error;
-use tenure_recipes::registry::{Registry, traffic_shares};
+use tenure_recipes::registry::Registry;
 use tonic::body::Body;
 use tonic::codegen::http::header::{HeaderValue, WWW_AUTHENTICATE};
 use tonic::codegen::http::request::Parts;

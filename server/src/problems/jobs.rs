@@ -4,9 +4,9 @@
 
 use std::sync::Arc;
 
-use tenure_recipes::job::{Record, RunState};
+use tenure_proto::job::{Record, RunState};
 use tenure_recipes::lock::keys::Keys;
-use tenure_recipes::{Root, check};
+use tenure_recipes::{Root, check, job};
 use tenure_state::{Interval, prefix_end};
 
 use super::scan;
@@ -101,7 +101,7 @@ pub fn visit(view: &View, mut visitor: impl FnMut(&str, &Record, bool)) -> bool 
             return false;
         }
         let Ok(name) = std::str::from_utf8(&entry.key[prefix.len()..]) else { continue };
-        let Ok(run) = check::name("job", name).and_then(|()| Record::decode(name, &kv.value)) else {
+        let (Ok(()), Ok(run)) = (check::name("job", name), Record::decode(name, &kv.value)) else {
             continue;
         };
 
@@ -134,7 +134,7 @@ impl Jobs {
         names_max: usize,
     ) {
         let is_failing = run.is_failing(is_interrupted);
-        let is_overdue = run.is_overdue(now_unix_ms);
+        let is_overdue = job::is_overdue(run, now_unix_ms);
         self.total += 1;
         self.failed += u32::from(is_failing);
         self.overdue += u32::from(is_overdue);

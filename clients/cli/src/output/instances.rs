@@ -7,8 +7,8 @@ use prost::Message;
 use serde_json::{Value, json};
 use tenure_client::proto::tenure::v1::*;
 use tenure_client::{Client, Error};
+use tenure_proto::registry::traffic_shares;
 use tenure_recipes::Root;
-use tenure_recipes::registry::traffic_shares;
 use tonic::Code;
 
 use crate::failure::Failure;

@@ -2,7 +2,8 @@
 
 use serde_json::json;
 use tenure_client::{Client, INVALID_RUN, Run, RunState, end_of_prefix};
-use tenure_recipes::job::Record;
+use tenure_proto::job::Record;
+use tenure_recipes::job::{is_overdue, overdue_unix_ms};
 
 use super::table::{Column, Table};
 use super::{escape, warn};
@@ -33,7 +34,7 @@ pub const JOBS: Table<LastRun> = Table(&[
     Column::json("lastSuccessUnixMs", |job| json!(job.run.last_success_unix_ms)),
     Column::json("failing", |job| json!(job.run.is_failing(job.is_interrupted))),
     Column::json("overdue", |job| json!(job.is_overdue())),
-    Column::json("overdueUnixMs", |job| json!(job.run.overdue_unix_ms())),
+    Column::json("overdueUnixMs", |job| json!(overdue_unix_ms(&job.run))),
 ]);
 
 /// The latest run of the job under one lock.
@@ -90,7 +91,7 @@ impl LastRun {
 
     /// Returns whether the job is overdue by this machine's clock.
     fn is_overdue(&self) -> bool {
-        self.run.is_overdue(duration::now_unix_ms())
+        is_overdue(&self.run, duration::now_unix_ms())
     }
 
     /// Returns the lines that `tenure show` prints.
@@ -144,7 +145,7 @@ impl LastRun {
     /// Describes the deadline of the next run, if it has one.
     fn next_run(&self) -> Option<String> {
         let relation = if self.is_overdue() { "overdue since" } else { "expected before" };
-        Some(format!("{relation} {}", duration::format_utc(self.run.overdue_unix_ms()?)))
+        Some(format!("{relation} {}", duration::format_utc(overdue_unix_ms(&self.run)?)))
     }
 }
 

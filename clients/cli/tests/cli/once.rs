@@ -5,7 +5,8 @@ use std::fs;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tenure_harness::write_script;
-use tenure_recipes::job::Record;
+use tenure_proto::job::Record;
+use tenure_recipes::job::{late_unix_ms, missed, overdue_unix_ms};
 
 use crate::fixture::running::{Running, until};
 use crate::fixture::single::{Single, printed};
@@ -96,7 +97,7 @@ fn rerun_repeats_the_failed_slot_and_leaves_the_next_one_free() {
 
         let rerun = stored_run(&member);
         assert_eq!((rerun.attempt, rerun.trigger_unix_ms), (2, failed.trigger_unix_ms));
-        assert_eq!(rerun.overdue_unix_ms(), failed.overdue_unix_ms());
+        assert_eq!(overdue_unix_ms(&rerun), overdue_unix_ms(&failed));
         assert_eq!(member.ok("lock job --once-per 1d -- echo ran"), "ran\n");
     }
 }
@@ -113,9 +114,9 @@ async fn skipped_trigger_replaces_the_time_of_an_earlier_run_by_hand() {
         assert_eq!(matches!(outcome, tenure_client::OnceOutcome::Ran(_)), hour == 14);
 
         let run = stored_run(&member);
-        assert_eq!((run.attempt, run.late_unix_ms()), (1, Some(hour_ms(24 + usual_hour) + 1_800_000)));
+        assert_eq!((run.attempt, late_unix_ms(&run)), (1, Some(hour_ms(24 + usual_hour) + 1_800_000)));
     }
-    assert_eq!(stored_run(&member).missed(hour_ms(24 + 15)), None);
+    assert_eq!(missed(&stored_run(&member), hour_ms(24 + 15)), None);
 }
 
 #[test]

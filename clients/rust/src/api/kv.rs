@@ -122,7 +122,7 @@ impl Kv {
     }
 }
 
-pub(crate) fn client(channel: Channel) -> KvClient<Channel> {
+fn client(channel: Channel) -> KvClient<Channel> {
     KvClient::new(channel).max_decoding_message_size(usize::MAX)
 }
 

@@ -49,20 +49,16 @@ impl Leases {
     /// Grants a lease with the given id and returns its TTL. Returns `None` if the lease already
     /// exists, which can also happen when this call retries after a lost response.
     pub async fn grant_as(&self, id: i64, ttl_s: i64) -> Result<Option<i64>, Error> {
-        match self.grant_with_retry(Retry::Idempotent, id, ttl_s).await {
-            Ok(ttl_s) => Ok(Some(ttl_s)),
+        let grant = LeaseGrantRequest { id, ttl: ttl_s };
+        let send = |channel, request| async move { LeaseClient::new(channel).lease_grant(request).await };
+        match self.client.call(Retry::Idempotent, grant, send).await {
+            Ok(response) => {
+                self.client.pool().look_for_split();
+                Ok(Some(response.ttl))
+            }
             Err(Error::Refused { text, .. }) if text.contains("lease already exists") => Ok(None),
             Err(error) => Err(error),
         }
-    }
-
-    /// Grants the lease `id` under the given retry policy, and returns its TTL.
-    pub(crate) async fn grant_with_retry(&self, retry: Retry, id: i64, ttl_s: i64) -> Result<i64, Error> {
-        let grant = LeaseGrantRequest { id, ttl: ttl_s };
-        let send = |channel, request| async move { LeaseClient::new(channel).lease_grant(request).await };
-        let response = self.client.call(retry, grant, send).await?;
-        self.client.pool().look_for_split();
-        Ok(response.ttl)
     }
 
     /// Renews a lease for its full TTL, and returns that TTL. Returns `None` if the lease does not
@@ -74,17 +70,11 @@ impl Leases {
 
     /// Revokes a lease and deletes all its keys. Succeeds if the lease no longer exists.
     pub async fn revoke(&self, id: i64) -> Result<(), Error> {
-        self.revoke_with_retry(Retry::Idempotent, id).await.map(|_| ())
-    }
-
-    /// Revokes a lease under the given retry policy. Returns whether the lease existed.
-    pub(crate) async fn revoke_with_retry(&self, retry: Retry, id: i64) -> Result<bool, Error> {
         let revoke = LeaseRevokeRequest { id };
         let send = |channel, request| async move { LeaseClient::new(channel).lease_revoke(request).await };
-        match self.client.call(retry, revoke, send).await {
-            Ok(_) => Ok(true),
-            Err(error) if error.is_not_found() => Ok(false),
-            Err(error) => Err(error),
+        match self.client.call(Retry::Idempotent, revoke, send).await {
+            Err(error) if !error.is_not_found() => Err(error),
+            _ => Ok(()),
         }
     }
 

@@ -5,7 +5,6 @@ use std::error::Error as _;
 use std::iter::successors;
 
 use prost::Message;
-use tenure_recipes::{Cause, Failure, Outage};
 use tonic::{Code, ConnectError, Status};
 
 use super::hint::Hint;
@@ -347,27 +346,6 @@ fn decode_info(status: &Status) -> ErrorInfo {
     info.unwrap_or_default()
 }
 
-/// Converts an error into the form that recipes expect.
-impl From<Error> for Failure {
-    fn from(error: Error) -> Failure {
-        match error {
-            Error::Unavailable(text) => Failure::Unavailable(Outage::new(Cause::NoQuorum, text)),
-            Error::Unknown(text) => Failure::Unknown(Outage::new(Cause::NoQuorum, text)),
-            Error::Compacted { at } => Failure::Compacted { at },
-            Error::Closed | Error::Untrusted(_) => Failure::Invalid(error.to_string()),
-            Error::Lost(_) => Failure::LeaseUnknown,
-            Error::Stale(text) | Error::Setup(text) => Failure::Invalid(text),
-            Error::Refused { code, text, .. } => match code {
-                Code::NotFound if text.contains("lease not found") => Failure::LeaseUnknown,
-                Code::FailedPrecondition if text.contains("lease already exists") => Failure::LeaseExists,
-                Code::ResourceExhausted => Failure::Exhausted(text),
-                Code::PermissionDenied | Code::Unauthenticated => Failure::Denied(text),
-                _ => Failure::Invalid(text),
-            },
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -396,7 +374,6 @@ mod tests {
         let text = "etcdserver: requested lease not found";
         let Fault::Definite(error) = fault(Code::NotFound, text) else { panic!("expected a final error") };
         assert!(error.is_not_found());
-        assert_eq!(Failure::from(error), Failure::LeaseUnknown);
     }
 
     fn with_reason(code: Code, reason: &str, text: &str) -> Status {

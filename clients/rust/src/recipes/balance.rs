@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use rand::seq::IndexedRandom;
+use tenure_proto::registry::traffic_shares;
 use tenure_proto::tenure::v1::{Instance, Registration};
-use tenure_recipes::registry::traffic_shares;
 
 /// Number of requests in flight from this client, by service and id.
 #[derive(Clone, Default)]

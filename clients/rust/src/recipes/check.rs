@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use tenure_proto::registry::starting_interval_ms;
 use tenure_proto::tenure::v1::Health;
-use tenure_recipes::registry::starting_interval_ms;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 /// Maximum length of a note about a check's result, in characters.

@@ -2,8 +2,8 @@
 
 use std::net::{IpAddr, UdpSocket};
 
+use tenure_proto::registry::normalize_host;
 use tenure_proto::tenure::v1::Registration;
-use tenure_recipes::registry::normalize_host;
 
 use crate::holder::session::host_and_pid;
 

@@ -11,11 +11,11 @@ use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::time::Duration;
 
 use futures::FutureExt;
+pub use tenure_proto::job::RunState;
 use tenure_proto::tenure::v1::check_job_response::Outcome;
 use tenure_proto::tenure::v1::{
     CheckJobRequest, CheckJobResponse, InspectJobRequest, JobRun, JobTrigger, job_run,
 };
-pub use tenure_recipes::job::RunState;
 use tonic::Code;
 
 pub use self::record::{INVALID_RUN, Run};

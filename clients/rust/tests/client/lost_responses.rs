@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use tenure_client::proto::tenure::v1::SetInstanceRequest;
 use tenure_client::proto::tenure::v1::set_instance_request::Change;
-use tenure_client::{Client, Error, Options, Remote};
-use tenure_recipes::{Failure, Primitives};
+use tenure_client::{Client, Error, Options};
 
 use crate::fixture::proxy::{Mode, Proxy};
 use crate::fixture::{Cluster, TIMEOUT, wait_until};
@@ -102,28 +101,6 @@ async fn unsent_write_fails_over_or_reports_unavailable() {
         let endpoints = format!("{unreachable},{}", cluster.endpoint());
         Client::with_options(&endpoints, short_timeouts()).unwrap().kv().put("k", "v").await.unwrap();
     }
-}
-
-/// Recipes rely on this: an unknown outcome is reported as such, and they find out by themselves
-/// what happened.
-#[tokio::test]
-async fn remote_store_reports_unknown_outcomes_to_recipes() {
-    let cluster = Cluster::single();
-    let proxy = Proxy::start(cluster.endpoint()).await;
-    let options = Options { request_timeout: Duration::from_secs(1), ..short_timeouts() };
-    let remote = Remote::new(Client::with_options(&proxy.endpoint, options).unwrap());
-    assert!(remote.grant(7, 60).await.unwrap() >= 60);
-    assert_eq!(remote.grant(7, 60).await, Err(Failure::LeaseExists));
-
-    proxy.set(Mode::LoseReplies);
-    assert!(matches!(remote.revoke(7).await, Err(Failure::Unknown(_))));
-    assert!(matches!(remote.time_to_live(7).await, Err(Failure::Unavailable(_))));
-
-    proxy.set(Mode::Cut);
-    proxy.set(Mode::Pass);
-    wait_until("the member is reachable again", || async { remote.time_to_live(7).await == Ok(None) }).await;
-    assert_eq!(remote.keep_alive(7).await, Ok(None));
-    assert_eq!(remote.revoke(7).await, Ok(false));
 }
 
 #[tokio::test]

@@ -14,7 +14,6 @@ mod lost_responses;
 mod multiplexer;
 mod notations;
 mod once;
-mod recipes;
 mod rollback;
 mod sessions;
 mod two_clusters;

@@ -1,7 +1,8 @@
 //! Tests the writes of a job's record under faults.
 
+use tenure_proto::job::Record;
 use tenure_proto::tenure::v1::{FinishJobRequest, JobTrigger};
-use tenure_recipes::job::{self, Record, Runner, Slot, Start};
+use tenure_recipes::job::{self, Runner, Slot, Start};
 use tenure_recipes::{Error, Failure, Reason};
 
 use crate::lock::fixture::{Fixture, exclusive, request, root, shared};

@@ -7,8 +7,9 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
+use tenure_proto::job::Record;
 use tenure_proto::tenure::v1::JobTrigger;
-use tenure_recipes::job::{Claim, Record, Runner, Slot};
+use tenure_recipes::job::{Claim, Runner, Slot, is_overdue, overdue_unix_ms};
 
 const HOUR: i64 = 3_600;
 const DAY: i64 = 24 * HOUR;
@@ -90,7 +91,7 @@ fn every_period_of_a_year_runs_exactly_once_in_five_time_zones() {
 
             let mut job = Job::default();
             for (tick, boundary) in ticks.into_iter().zip(boundaries) {
-                let is_overdue = job.0.as_ref().is_some_and(|run| run.is_overdue(tick * 1_000));
+                let is_overdue = job.0.as_ref().is_some_and(|run| is_overdue(run, tick * 1_000));
                 let hosts = random.random_range(1..=3);
                 let clocks = (0..hosts).map(|_| tick * 1_000 + random.random_range(-2_000..=2_000));
                 let runs = clocks.filter(|clock| job.trigger(*clock, period_s, zone)).count();
@@ -150,7 +151,7 @@ fn job_is_overdue_after_a_whole_period_without_a_run_or_its_own_limit() {
             "slot": 0, "state": "started", "period_s": period_s, "started_unix_ms": started_s * 1_000,
             "overdue_after_s": after_s,
         }));
-        assert_eq!(run.overdue_unix_ms(), expected_s.map(|seconds| seconds * 1_000), "{run:?}");
+        assert_eq!(overdue_unix_ms(&run), expected_s.map(|seconds| seconds * 1_000), "{run:?}");
     }
 }
 
@@ -161,7 +162,7 @@ fn extreme_numbers_are_refused_or_handled() {
     for (unix_ms, period_s) in EXTREMES.into_iter().flat_map(|first| EXTREMES.map(|second| (first, second))) {
         let run =
             record(&json!({"slot": 0, "state": "failed", "period_s": period_s, "started_unix_ms": unix_ms}));
-        assert_eq!(run.overdue_unix_ms().is_some(), period_s > 0);
+        assert_eq!(overdue_unix_ms(&run).is_some(), period_s > 0);
 
         for zone in ["", "Pacific/Kiritimati", "Pacific/Pago_Pago"] {
             let trigger = JobTrigger { unix_ms, period_s, time_zone: zone.into(), ..JobTrigger::default() };

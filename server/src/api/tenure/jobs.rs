@@ -3,9 +3,10 @@
 use tenure_grpc::tenure_v1::jobs_server::Jobs;
 use tenure_proto::etcdserverpb::ResponseHeader;
 use tenure_proto::internal::Author;
+use tenure_proto::job::RunState;
 use tenure_proto::tenure::v1::job_run::State;
 use tenure_proto::tenure::v1::*;
-use tenure_recipes::job::{self, Latest, RunState, Runner, Slot, Start};
+use tenure_recipes::job::{self, Latest, Runner, Slot, Start, overdue_unix_ms};
 use tenure_recipes::{Root, lock};
 use tonic::{Request, Response, Status};
 
@@ -137,7 +138,7 @@ fn run_message(Latest { run, is_interrupted }: Latest) -> JobRun {
     };
     JobRun {
         state: state.into(),
-        overdue_unix_ms: run.overdue_unix_ms(),
+        overdue_unix_ms: overdue_unix_ms(&run),
         slot: run.slot,
         period_s: run.period_s,
         time_zone: run.time_zone.unwrap_or_default(),

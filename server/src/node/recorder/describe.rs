@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use prost::Message;
+use tenure_proto::job::{Record, RunState};
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::ended::How;
@@ -15,7 +16,6 @@ use tenure_proto::tenure::v1::{
     ElectionTerm, Ended, Health, HistoryEntry, InstanceRecord, LockBroken, LockHolding, RevocationRecord,
     Tombstone,
 };
-use tenure_recipes::job::{Record, RunState};
 use tenure_recipes::key::hexadecimal;
 use tenure_recipes::layout::{ElectionKey, InstanceKey, InternalKey, LockKey, RegistryKey};
 use tenure_recipes::{Root, check};

@@ -1,5 +1,5 @@
-//! Conformance tests for implementations of `Primitives`: in memory, in a member, or over a
-//! connection. To test one, call [`check_conformance`]. The tests wait for nothing but the store.
+//! Conformance tests for implementations of `Primitives`: in memory, or in a member. To test one,
+//! call [`check_conformance`]. The tests wait for nothing but the store.
 
 use tenure_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use tenure_proto::etcdserverpb::request_op::Request;

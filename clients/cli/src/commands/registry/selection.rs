@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use tenure_client::{Client, Error};
+use tenure_proto::registry::normalize_host;
 use tenure_proto::tenure::v1::set_instance_request::Change;
 use tenure_proto::tenure::v1::{Drain, Registration, SetHostDrainRequest, SetInstanceRequest};
-use tenure_recipes::registry::normalize_host;
 use tonic::Code;
 
 use super::instance::{apply_change, update_instance};

@@ -1,9 +1,9 @@
 //! The record of a job's latest run as applications see it.
 
 use serde::{Deserialize, Serialize};
+use tenure_proto::job::{InvalidRecord, Record, RunState};
 use tenure_proto::tenure::v1::JobRun;
 use tenure_proto::tenure::v1::job_run::State;
-use tenure_recipes::job::{Record, RunState};
 use tonic::Code;
 
 use crate::connection::error::Error;
@@ -74,10 +74,10 @@ impl Run {
 
     /// Decodes the value of the key of the lock `name`. Unknown fields are ignored.
     pub fn decode(name: &str, value: &[u8]) -> Result<Run, Error> {
-        Record::decode(name, value).map(Run::from).map_err(|refusal| Error::Refused {
+        Record::decode(name, value).map(Run::from).map_err(|InvalidRecord(text)| Error::Refused {
             code: Code::FailedPrecondition,
-            reason: refusal.reason.name().into(),
-            text: refusal.text,
+            reason: INVALID_RUN.into(),
+            text,
         })
     }
 }

@@ -3,13 +3,13 @@
 
 use std::collections::BTreeMap;
 
+use tenure_proto::job::RunState;
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::ended::How;
 use tenure_proto::tenure::v1::history_entry::{Kind, State};
 use tenure_proto::tenure::v1::{
     ElectionTerm, Ended, Health, HistoryGap, InstanceRecord, ListHistoryResponse,
 };
-use tenure_recipes::job::RunState;
 
 use super::replay::{Change, INTERNAL, Replay, below, decode, held_name, segments};
 use super::{CheckContext, Invariant, slots};

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
+use tenure_proto::job::{Record, RunState};
 use tenure_proto::mvccpb::KeyValue;
-use tenure_recipes::job::{Record, RunState};
 
 use super::replay::{Change, Replay, below};
 use super::{CheckContext, Invariant};

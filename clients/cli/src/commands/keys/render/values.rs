@@ -10,8 +10,9 @@ use tenure_client::Client;
 use tenure_client::proto::etcdserverpb::ResponseHeader;
 use tenure_client::proto::tenure::v1::service_range::Which;
 use tenure_client::proto::tenure::v1::{ElectionLeaderRequest, Instance};
+use tenure_proto::registry::traffic_shares;
 use tenure_recipes::election::is_starting;
-use tenure_recipes::registry::{has_tag, traffic_shares};
+use tenure_recipes::registry::has_tag;
 
 use super::raw_text;
 use crate::failure::Failure;

@@ -6,9 +6,10 @@ use std::time::Duration;
 use clap::{ArgGroup, Args};
 use jiff::Timestamp;
 use tenure_client::{Lock, Once, Run, RunState, Started};
+use tenure_proto::job::Record;
 use tenure_proto::tenure::v1::JobTrigger;
 use tenure_recipes::Refusal;
-use tenure_recipes::job::{JITTER_DIVISOR, Record, Slot, Zone};
+use tenure_recipes::job::{JITTER_DIVISOR, Slot, Zone, missed};
 
 use crate::failure::Failure;
 use crate::output::{jobs, warn};
@@ -90,7 +91,7 @@ impl OnceArgs {
         }
 
         // `--slot` can also select a failed run before a missed one.
-        let missed = Record::from(run.clone()).missed(self.trigger_unix_ms);
+        let missed = missed(&Record::from(run.clone()), self.trigger_unix_ms);
         let failed = (run.state != RunState::Succeeded).then(|| (run.slot, trigger_of(&run)));
         let is_selected = |(due_slot, _): &(i64, i64)| self.slot.is_none() || *due_slot == slot;
         let Some((slot, trigger_unix_ms)) = missed.into_iter().chain(failed).find(is_selected) else {
@@ -142,7 +143,7 @@ impl OnceArgs {
     /// new `slot` instead.
     fn meant_slot(&self, slot: i64, previous: &Run, has_failed: bool) -> Option<i64> {
         let period_ms = i64::try_from(self.once_per?.as_millis()).ok()?;
-        let missed = Record::from(previous.clone()).missed(self.trigger_unix_ms);
+        let missed = missed(&Record::from(previous.clone()), self.trigger_unix_ms);
         let missed = missed.map(|(missed, _)| missed).filter(|missed| *missed < slot);
         let due_slot = missed.or(has_failed.then_some(previous.slot))?;
 
