@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
+use crate::numbers::SessionId;
 use crate::refusal::{Reason, Refusal};
 
 /// Maximum length of a lock's, election's or service's name in bytes.
@@ -80,8 +81,8 @@ pub fn ttl_s(ttl_s: i64) -> Result<(), Refusal> {
 }
 
 /// Checks that a call names a session.
-pub fn session(session: i64) -> Result<(), Refusal> {
-    if session != 0 {
+pub fn session(session: SessionId) -> Result<(), Refusal> {
+    if session != SessionId::NONE {
         return Ok(());
     }
     Err(Refusal::new(Reason::Invalid, "a session id is required; open a session first"))

@@ -38,6 +38,7 @@ use tenure_proto::tenure::v1::{ElectionResignRequest, ElectionTerm};
 use crate::attempt::Attempt;
 use crate::key::Root;
 use crate::layout::InternalKey;
+use crate::numbers::{Epoch, HasEpoch, HasSession};
 use crate::primitives::{Failure, Primitives, has_space};
 use crate::refusal::Error;
 use crate::session;
@@ -89,7 +90,7 @@ pub async fn leave<P: Primitives>(primitives: &P, root: &Root, key: &[u8]) -> Re
     let elections = Elections::new(primitives.clone(), root.clone());
     let keys = elections.keys(&name);
     let state = elections.read(&keys, Candidates::None).await?;
-    let Some(term) = state.leading().filter(|term| term.epoch == epoch) else { return Ok(()) };
+    let Some(term) = state.leading().filter(|term| term.epoch() == epoch) else { return Ok(()) };
 
     let token = term.token;
     let request = ElectionResignRequest { name, token, closing: true, ..ElectionResignRequest::default() };
@@ -102,7 +103,7 @@ pub(crate) fn handover_key(root: &Root, name: &str) -> Vec<u8> {
 }
 
 /// Returns the epoch if `key` is a leader key of the election `name`.
-pub(crate) fn epoch_of(root: &Root, name: &str, key: &[u8]) -> Option<i64> {
+pub(crate) fn epoch_of(root: &Root, name: &str, key: &[u8]) -> Option<Epoch> {
     match Keys::new(root.clone(), name).parse_role(key)? {
         KeyRole::Leader(epoch) => Some(epoch),
         _ => None,
@@ -139,7 +140,7 @@ impl<P: Primitives> Elections<P> {
 
         // The way a lost leader's session ended decides whether the lock delay applies.
         if let Some(leader) = state.lost_term().and_then(|term| term.leader.as_ref()) {
-            let ended = session::ended(&self.primitives, &self.root, leader.session_id).await?;
+            let ended = session::ended(&self.primitives, &self.root, leader.session()).await?;
             state.session_end = ended.map_or_else(SessionEnd::default, |ended| SessionEnd {
                 waives_delay: session::waives_delay(&ended),
                 is_closed: ended.how() == How::Closed,
@@ -241,8 +242,8 @@ impl<P: Primitives> Elections<P> {
         {
             // The transition has been made. If this fails, the server's reconciler starts the timer.
             let ids = [leader.acquisition_id].into();
-            let _ = revocation::start_timers_of(&self.primitives, &self.root, leader.session_id, Some(&ids))
-                .await;
+            let _ =
+                revocation::start_timers_of(&self.primitives, &self.root, leader.session(), Some(&ids)).await;
         }
         Ok(attempt)
     }

@@ -12,6 +12,7 @@ use tenure_proto::etcdserverpb::request_op::Request;
 use tenure_proto::etcdserverpb::{Compare, RangeRequest, RequestOp, TxnRequest};
 use tenure_proto::tenure::v1::Guard;
 
+use crate::numbers::Token;
 use crate::planted::{self, Bug};
 use crate::primitives::{Failure, Primitives};
 
@@ -30,23 +31,23 @@ pub struct Malformed {
 }
 
 /// Returns the guard of the grant that created `key` at revision `token`.
-pub fn of(key: &[u8], token: i64) -> Guard {
-    Guard { token, compare: Some(compare(key, token)), text: text(key, token) }
+pub fn of(key: &[u8], token: Token) -> Guard {
+    Guard { token: token.0, compare: Some(compare(key, token)), text: text(key, token) }
 }
 
 /// Returns a compare that holds while `key` exists with the creation revision `token`.
-pub fn compare(key: &[u8], token: i64) -> Compare {
+pub fn compare(key: &[u8], token: Token) -> Compare {
     Compare {
         result: CompareResult::Equal.into(),
         target: CompareTarget::Create.into(),
         key: Bytes::copy_from_slice(key),
-        target_union: Some(TargetUnion::CreateRevision(token)),
+        target_union: Some(TargetUnion::CreateRevision(token.revision())),
         ..Compare::default()
     }
 }
 
 /// Formats a guard as `<key>=<token>`, with the key percent-encoded.
-pub fn text(key: &[u8], token: i64) -> String {
+pub fn text(key: &[u8], token: Token) -> String {
     const DIGITS: &[u8; 16] = b"0123456789ABCDEF";
 
     let mut text = String::with_capacity(key.len() + 20);
@@ -97,8 +98,8 @@ pub async fn hold<P: Primitives>(primitives: &P, guards: Vec<Compare>) -> Result
 
 fn parse_one(part: &str) -> Result<Compare, Malformed> {
     let (name, token) = part.rsplit_once('=').ok_or_else(|| malformed(part, "expected KEY=TOKEN"))?;
-    let token: i64 = token.parse().map_err(|_| malformed(part, "the token is not an integer"))?;
-    if token <= 0 {
+    let token = Token(token.parse().map_err(|_| malformed(part, "the token is not an integer"))?);
+    if token <= Token::NONE {
         return Err(malformed(part, "the token must be positive"));
     }
 
@@ -107,7 +108,7 @@ fn parse_one(part: &str) -> Result<Compare, Malformed> {
         return Err(malformed(part, "the key is empty"));
     }
     if planted::is(Bug::LaxGuard) {
-        return Ok(Compare { result: CompareResult::Less.into(), ..compare(&key, token + 1) });
+        return Ok(Compare { result: CompareResult::Less.into(), ..compare(&key, Token(token.0 + 1)) });
     }
     Ok(compare(&key, token))
 }
@@ -152,19 +153,19 @@ mod tests {
     fn any_key_round_trips_through_text() {
         let every_byte: Vec<u8> = (0..=255).collect();
         for key in [&b"/_tenure/lock/jobs%2Fnightly/h"[..], b"a=b,c%2", "ä ".as_bytes(), &every_byte] {
-            let guard = of(key, 812);
+            let guard = of(key, Token(812));
             assert!(guard.text.is_ascii() && !guard.text.contains(' '), "{}", guard.text);
-            assert_eq!(parse(&guard.text).unwrap(), [compare(key, 812)], "{}", guard.text);
-            assert_eq!(guard.compare, Some(compare(key, 812)));
+            assert_eq!(parse(&guard.text).unwrap(), [compare(key, Token(812))], "{}", guard.text);
+            assert_eq!(guard.compare, Some(compare(key, Token(812))));
         }
 
-        assert_eq!(text(b"/_tenure/lock/a b", 7), "/_tenure/lock/a%20b=7");
+        assert_eq!(text(b"/_tenure/lock/a b", Token(7)), "/_tenure/lock/a%20b=7");
     }
 
     #[test]
     fn parse_accepts_comma_separated_guards() {
-        let joined = format!("{}, {}", text(b"a", 1), text(b"b,=", i64::MAX));
-        assert_eq!(parse(&joined).unwrap(), [compare(b"a", 1), compare(b"b,=", i64::MAX)]);
+        let joined = format!("{}, {}", text(b"a", Token(1)), text(b"b,=", Token(i64::MAX)));
+        assert_eq!(parse(&joined).unwrap(), [compare(b"a", Token(1)), compare(b"b,=", Token(i64::MAX))]);
     }
 
     #[test]

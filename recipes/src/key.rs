@@ -114,7 +114,7 @@ pub fn hexadecimal(number: i64) -> String {
 }
 
 /// The result of [`hexadecimal`] without an allocation. Each lock request needs several.
-pub(crate) struct Hexadecimal([u8; 16]);
+pub struct Hexadecimal([u8; 16]);
 
 impl Hexadecimal {
     pub fn of(number: i64) -> Hexadecimal {

@@ -16,6 +16,7 @@ pub mod job;
 pub mod key;
 pub mod layout;
 pub mod lock;
+pub mod numbers;
 pub mod outage;
 pub mod pager;
 pub mod patroni;
@@ -33,6 +34,7 @@ mod view_reads;
 mod views;
 
 pub use key::Root;
+pub use numbers::{Epoch, SessionId, Token};
 pub use outage::{Cause, Outage};
 pub use primitives::{Change, Changes, EXPIRY_GRACE_MS, Failure, Primitives, TimeLeft};
 pub use refusal::{Error, Reason, Refusal};

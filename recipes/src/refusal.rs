@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use tenure_proto::job::InvalidRecord;
 
+use crate::numbers::{SessionId, Token};
 use crate::primitives::Failure;
 
 /// Error of a recipe.
@@ -109,16 +110,16 @@ impl Refusal {
         self
     }
 
-    pub fn session_gone(session: i64) -> Refusal {
-        let text = format!("session {session:x} has ended and lost all its grants; open a new session");
-        Refusal::new(Reason::SessionGone, text).with("session", format!("{session:x}"))
+    pub fn session_gone(session: SessionId) -> Refusal {
+        let text = format!("session {session} has ended and lost all its grants; open a new session");
+        Refusal::new(Reason::SessionGone, text).with("session", session)
     }
 
     pub fn acquisition_ended() -> Refusal {
         Refusal::new(Reason::AcquisitionEnded, "the acquisition has ended; start a new one")
     }
 
-    pub fn stale_token(name: &str, token: i64) -> Refusal {
+    pub fn stale_token(name: &str, token: Token) -> Refusal {
         let text = format!("token {token} of {name:?} is no longer valid; stop the work that it protected");
         Refusal::new(Reason::StaleToken, text).with("token", token)
     }

@@ -10,7 +10,8 @@ use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::{Belonging, Ended, Session, ended};
 
 use crate::check;
-use crate::key::{Hexadecimal, Root, hexadecimal, key_after};
+use crate::key::{Root, key_after};
+use crate::numbers::{HasSession, SessionId};
 use crate::primitives::{Failure, Primitives, grant_timer_lease};
 use crate::reads::{Freshness, ReadResults, Reads, range_request, read_keys};
 use crate::refusal::{Error, Reason, Refusal};
@@ -85,7 +86,7 @@ pub async fn open<P: Primitives>(
         let (existing, revision) = match write_record(primitives, root, &session).await {
             Ok(recorded) => recorded,
             // The session was so short that it has already expired.
-            Err(Failure::LeaseUnknown) => return Err(Refusal::session_gone(unused_lease).into()),
+            Err(Failure::LeaseUnknown) => return Err(Refusal::session_gone(session.session()).into()),
             Err(failure) => return Err(failure.into()),
         };
         let Some(existing) = existing else { return Ok(Opened { session, existed: false, revision }) };
@@ -166,7 +167,7 @@ async fn write_record<P: Primitives>(
     session: &Session,
 ) -> Result<(Option<Session>, i64), Failure> {
     let mut step = Step::default();
-    step.put(session_key(root, session.id), session, session.id);
+    step.put(session_key(root, session.session()), session, session.id);
     // Deduplicate by client key. The first session stores a copy of its record at `opened_key`, on
     // its own lease. While that key exists, the transaction reads it and writes nothing.
     let mut otherwise = Reads::default();
@@ -189,11 +190,11 @@ pub async fn close<P: Primitives>(
     primitives: &P,
     root: &Root,
     unused_lease: i64,
-    session: i64,
+    session: SessionId,
     unix_ms: i64,
 ) -> Result<bool, Error> {
     check::session(session)?;
-    let ended = Ended { session, how: ended::How::Closed.into(), unix_ms, ..Ended::default() };
+    let ended = Ended { session: session.0, how: ended::How::Closed.into(), unix_ms, ..Ended::default() };
 
     let existed = record_end(primitives, root, unused_lease, &ended).await?;
     if !existed {
@@ -210,7 +211,7 @@ pub(crate) async fn record_kill<P: Primitives>(
     unused_lease: i64,
     ended: &Ended,
 ) -> Result<bool, Error> {
-    check::session(ended.session)?;
+    check::session(ended.session())?;
     check::note(&ended.reason)?;
     check::optional_id("requester", &ended.by)?;
 
@@ -229,12 +230,12 @@ async fn record_end<P: Primitives>(
     unused_lease: i64,
     ended: &Ended,
 ) -> Result<bool, Error> {
-    if !primitives.has_lease(ended.session).await? {
+    if !primitives.has_lease(ended.session().lease()).await? {
         return Ok(false);
     }
 
     let lease = lease_for_end(primitives, root, unused_lease, ended.unix_ms).await?;
-    let key = ended_key(root, ended.session);
+    let key = ended_key(root, ended.session());
     let mut step = Step::default();
     step.require_absent(key.clone());
     step.put(key, ended, lease);
@@ -270,11 +271,11 @@ async fn lease_for_end<P: Primitives>(
 }
 
 /// Revokes a session's lease. Returns whether it existed.
-pub(crate) async fn revoke<P: Primitives>(primitives: &P, session: i64) -> Result<bool, Error> {
-    match primitives.revoke(session).await {
+pub(crate) async fn revoke<P: Primitives>(primitives: &P, session: SessionId) -> Result<bool, Error> {
+    match primitives.revoke(session.lease()).await {
         // The response was lost, so retry. Report success even if the lease is gone, because the
         // first attempt may have revoked it.
-        Err(Failure::Unknown(_)) => Ok(primitives.revoke(session).await.map(|_| true)?),
+        Err(Failure::Unknown(_)) => Ok(primitives.revoke(session.lease()).await.map(|_| true)?),
         result => Ok(result?),
     }
 }
@@ -285,7 +286,7 @@ pub(crate) async fn revoke<P: Primitives>(primitives: &P, session: i64) -> Resul
 pub async fn ended<P: Primitives>(
     primitives: &P,
     root: &Root,
-    session: i64,
+    session: SessionId,
 ) -> Result<Option<Ended>, Failure> {
     read_record(primitives, ended_key(root, session)).await
 }
@@ -299,7 +300,7 @@ pub(crate) fn waives_delay(ended: &Ended) -> bool {
 pub async fn get<P: Primitives>(
     primitives: &P,
     root: &Root,
-    session: i64,
+    session: SessionId,
 ) -> Result<Option<Session>, Failure> {
     read_record(primitives, session_key(root, session)).await
 }
@@ -325,50 +326,37 @@ pub fn belonging(root: &Root, key: Bytes) -> Option<Belonging> {
 pub async fn list<P: Primitives>(
     primitives: &P,
     root: &Root,
-    after: i64,
+    after: SessionId,
     limit: i64,
-) -> Result<(Vec<Session>, i64, i64), Error> {
+) -> Result<(Vec<Session>, SessionId, i64), Error> {
     if !(1..=PAGE_MAX).contains(&limit) {
         let text = format!("limit must be between 1 and {PAGE_MAX}, got {limit}");
         return Err(Refusal::new(Reason::Invalid, text).into());
     }
 
     let (mut from, end) = root.below(&["session"]);
-    if after != 0 {
+    if after != SessionId::NONE {
         from = key_after(&session_key(root, after));
     }
     let range = RangeRequest { limit, ..range_request((from, end)) };
     let response = primitives.range(range).await?;
 
     let sessions = response.kvs.iter().map(decode::<Session>).collect::<Result<Vec<_>, _>>()?;
-    let next_after = if response.more { sessions.last().map_or(0, |session| session.id) } else { 0 };
+    let next_after = sessions.last().filter(|_| response.more).map_or(SessionId::NONE, Session::session);
     let revision = response.header.map_or(0, |header| header.revision);
     Ok((sessions, next_after, revision))
 }
 
-/// Formats a session id for keys, in an order that puts negative ids last.
-pub fn hex(session: i64) -> String {
-    hexadecimal(session)
-}
-
-/// Parses a session id from a segment of a key.
-pub fn from_hex(segment: &str) -> Option<i64> {
-    if segment.len() != 16 {
-        return None;
-    }
-    u64::from_str_radix(segment, 16).ok().map(u64::cast_signed)
-}
-
-pub fn session_key(root: &Root, session: i64) -> Vec<u8> {
-    root.key(&["session", &hex(session)])
+pub fn session_key(root: &Root, session: SessionId) -> Vec<u8> {
+    root.key(&["session", session.segment().as_str()])
 }
 
 fn opened_key(root: &Root, client_key: &str) -> Vec<u8> {
     root.key(&["opened", client_key])
 }
 
-pub(crate) fn ended_key(root: &Root, session: i64) -> Vec<u8> {
-    root.key(&["ended", Hexadecimal::of(session).as_str()])
+pub(crate) fn ended_key(root: &Root, session: SessionId) -> Vec<u8> {
+    root.key(&["ended", session.segment().as_str()])
 }
 
 async fn read_record<P: Primitives, M: Message + Default>(

@@ -12,6 +12,7 @@ use crate::key::Root;
 use crate::layout::InternalKey;
 use crate::lock::keys::{Part, part};
 use crate::lock::{self, BreakRequest};
+use crate::numbers::{HasSession, HasToken, SessionId, Token};
 use crate::primitives::{Failure, Primitives};
 use crate::refusal::{Error, Reason, Refusal};
 use crate::step::Step;
@@ -31,7 +32,7 @@ const MARKS_PER_TXN: usize = 128;
 pub async fn end<P: LeaseKeys>(
     primitives: &P,
     root: &Root,
-    session: i64,
+    session: SessionId,
     ids: &[i64],
     unix_ms: i64,
 ) -> Result<(), Error> {
@@ -58,11 +59,11 @@ pub async fn end<P: LeaseKeys>(
 async fn remove_marks<P: LeaseKeys>(
     primitives: &P,
     root: &Root,
-    session: i64,
+    session: SessionId,
     ids: &[i64],
 ) -> Result<(), Failure> {
     let prefixes: Vec<_> = ids.iter().map(|id| revocation::marks_of(root, session, *id).0).collect();
-    let (marks, _) = primitives.lease_keys(session, &prefixes).await?.unwrap_or_default();
+    let (marks, _) = primitives.lease_keys(session.lease(), &prefixes).await?.unwrap_or_default();
 
     for batch in marks.chunks(MARKS_PER_TXN) {
         let mut step = Step::default();
@@ -76,7 +77,7 @@ async fn remove_marks<P: LeaseKeys>(
 pub async fn acknowledge_all<P: LeaseKeys>(
     primitives: &P,
     root: &Root,
-    session: i64,
+    session: SessionId,
     unix_ms: i64,
 ) -> Result<(), Error> {
     Call { primitives, root, session, ids: None, unix_ms }.acknowledge().await
@@ -87,7 +88,7 @@ pub async fn acknowledge_all<P: LeaseKeys>(
 pub async fn barriers<P: Primitives>(
     primitives: &P,
     root: &Root,
-    session: i64,
+    session: SessionId,
 ) -> Result<Vec<Bytes>, Failure> {
     let pending = revocation::pending(primitives, root, session).await?;
     Ok(pending.into_iter().map(|pending| pending.record.barrier).filter(|key| !key.is_empty()).collect())
@@ -103,7 +104,7 @@ pub async fn kill<P: LeaseKeys>(
     unused_lease: i64,
     ended: &Ended,
 ) -> Result<bool, Error> {
-    let session = ended.session;
+    let session = ended.session();
     // Without a list of ids, the call selects all acquisitions of the session.
     let call = Call { primitives, root, session, ids: None, unix_ms: ended.unix_ms };
 
@@ -129,7 +130,7 @@ pub async fn kill<P: LeaseKeys>(
 struct Call<'a, P> {
     primitives: &'a P,
     root: &'a Root,
-    session: i64,
+    session: SessionId,
     /// `None` selects all acquisitions.
     ids: Option<BTreeSet<i64>>,
     unix_ms: i64,
@@ -199,7 +200,8 @@ impl<P: LeaseKeys> Call<'_, P> {
     /// Ends one grant or term. For a waiter, whose keys are deleted already, reconciles its queue.
     async fn clear_one(&self, item: Item, kill: Option<&Ended>) -> Result<(), Error> {
         let Call { primitives, root, unix_ms, .. } = *self;
-        let Item { acquisition_id, name, created: token, role, .. } = item;
+        let Item { acquisition_id, name, created, role, .. } = item;
+        let token = Token(created);
 
         match (role, kill) {
             (Role::Waiter { keys }, _) => self.reconcile(&keys[0]).await?,
@@ -211,7 +213,9 @@ impl<P: LeaseKeys> Call<'_, P> {
                 lock::revoke_killed(primitives, root, &name, token, &owner, ended).await?;
             }
             (Role::Leader, None) => {
-                self.elections().resign(&ElectionResignRequest { name, token, ..Default::default() }).await?;
+                self.elections()
+                    .resign(&ElectionResignRequest { name, token: token.0, ..Default::default() })
+                    .await?;
             }
             (Role::Leader, Some(ended)) => self.elections().revoke_killed(&name, token, ended).await?,
         }
@@ -264,15 +268,19 @@ impl<P: LeaseKeys> Call<'_, P> {
         let Some(revocation) = pending.record.revocation.filter(|_| !barrier.is_empty()) else {
             return Ok(());
         };
-        let token = revocation.token;
+        let token = revocation.token();
 
         // The barrier belongs either to a lock or to an election.
         if let Some((name, Part::Revoked(owner))) = part(self.root, &barrier) {
             let request = BreakRequest { skip_delay: true, unix_ms: self.unix_ms, ..BreakRequest::default() };
             lock::break_grant(self.primitives, self.root, &name, token, Some(&owner), &request).await?;
         } else {
-            let request =
-                DeposeRequest { name: revocation.name, token, skip_delay: true, ..Default::default() };
+            let request = DeposeRequest {
+                name: revocation.name,
+                token: token.0,
+                skip_delay: true,
+                ..Default::default()
+            };
             self.elections().depose(&request).await?;
         }
         Ok(())
@@ -284,7 +292,7 @@ impl<P: LeaseKeys> Call<'_, P> {
 
     fn contention_error(&self) -> Error {
         Failure::contended(format!(
-            "too many concurrent changes to the acquisitions of session {:x}; retry",
+            "too many concurrent changes to the acquisitions of session {}; retry",
             self.session
         ))
         .into()

@@ -8,6 +8,7 @@ use crate::key::Root;
 use crate::layout::{ElectionKey, InstanceKey, InternalKey, RegistryKey};
 use crate::lock::keys::{Part, part};
 use crate::lock::{self, BreakRequest, QueuePlace};
+use crate::numbers::{SessionId, Token};
 use crate::primitives::Primitives;
 use crate::reads::{Freshness, Reads, decode};
 use crate::refusal::Error;
@@ -25,7 +26,7 @@ const REASON: &str = "the session's user no longer has the permission";
 pub async fn forfeit<P: Primitives>(
     primitives: &P,
     root: &Root,
-    session: i64,
+    session: SessionId,
     keys: Vec<Vec<u8>>,
     unix_ms: i64,
 ) -> Result<(), Error> {
@@ -42,7 +43,7 @@ pub async fn forfeit<P: Primitives>(
 struct Call<'a, P> {
     primitives: &'a P,
     root: &'a Root,
-    session: i64,
+    session: SessionId,
     unix_ms: i64,
 }
 
@@ -50,12 +51,12 @@ impl<P: Primitives> Call<'_, P> {
     async fn forfeit(&self, key: Vec<u8>) -> Result<(), Error> {
         let Call { primitives, root, session, unix_ms } = *self;
         let mut found = Reads::default().key(key).run(primitives, Freshness::Linearizable).await?;
-        let Some(kv) = found.take_one().filter(|kv| kv.lease == session) else { return Ok(()) };
+        let Some(kv) = found.take_one().filter(|kv| kv.lease == session.lease()) else { return Ok(()) };
 
         match part(root, &kv.key) {
             Some((name, Part::Holder { owner, .. })) => {
                 let request = BreakRequest { reason: REASON.to_owned(), unix_ms, ..BreakRequest::default() };
-                lock::revoke_forfeited(primitives, root, &name, kv.create_revision, &owner, &request).await?;
+                lock::revoke_forfeited(primitives, root, &name, Token::of(&kv), &owner, &request).await?;
             }
             Some((_, Part::Queued { number, owner })) => {
                 let LockQueued { locks, .. } = decode(&kv)?;

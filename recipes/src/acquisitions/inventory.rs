@@ -12,6 +12,7 @@ use crate::key::Root;
 use crate::layout::{ElectionKey, InternalKey};
 use crate::lock::Owner;
 use crate::lock::keys::{Keys, Part};
+use crate::numbers::SessionId;
 use crate::primitives::{Failure, Primitives};
 use crate::reads::decode;
 
@@ -69,13 +70,13 @@ impl Inventory {
     pub async fn read<P: LeaseKeys>(
         primitives: &P,
         root: &Root,
-        session: i64,
+        session: SessionId,
         ids: Option<&BTreeSet<i64>>,
     ) -> Result<Option<Inventory>, Failure> {
         let prefixes = [root.below(&["lock"]).0, root.below(&["election"]).0];
         let found = match ids {
-            Some(ids) => primitives.acquisition_keys(session, &prefixes, ids).await?,
-            None => primitives.lease_keys(session, &prefixes).await?,
+            Some(ids) => primitives.acquisition_keys(session.lease(), &prefixes, ids).await?,
+            None => primitives.lease_keys(session.lease(), &prefixes).await?,
         };
         let Some((keys, revision)) = found else { return Ok(None) };
 

@@ -11,6 +11,7 @@ use tenure_proto::tenure::v1::{Acquisition, RevocationRecord, SessionReport};
 
 use super::inventory::{Inventory, Item, LeaseKeys, Role};
 use crate::key::Root;
+use crate::numbers::{SessionId, Token};
 use crate::primitives::{Changes, Failure, Primitives};
 use crate::reads::decode;
 use crate::tracking::{self, revocation};
@@ -22,7 +23,7 @@ const ATTEMPTS_MAX: usize = 8;
 pub async fn report<P: LeaseKeys>(
     primitives: &P,
     root: &Root,
-    session: i64,
+    session: SessionId,
 ) -> Result<Option<SessionReport>, Failure> {
     report_with_guards(primitives, root, session, i64::MAX).await
 }
@@ -31,7 +32,7 @@ pub async fn report<P: LeaseKeys>(
 async fn report_with_guards<P: LeaseKeys>(
     primitives: &P,
     root: &Root,
-    session: i64,
+    session: SessionId,
     guards_after: i64,
 ) -> Result<Option<SessionReport>, Failure> {
     for _ in 0..ATTEMPTS_MAX {
@@ -42,7 +43,7 @@ async fn report_with_guards<P: LeaseKeys>(
         }
     }
     Err(Failure::contended(format!(
-        "compactions interrupted the acquisition report of session {session:x}; retry"
+        "compactions interrupted the acquisition report of session {session}; retry"
     )))
 }
 
@@ -50,7 +51,7 @@ async fn report_with_guards<P: LeaseKeys>(
 async fn read<P: LeaseKeys>(
     primitives: &P,
     root: &Root,
-    session: i64,
+    session: SessionId,
     guards_after: i64,
 ) -> Result<Option<SessionReport>, Failure> {
     let all_ids = None;
@@ -65,8 +66,8 @@ async fn read<P: LeaseKeys>(
             && item.created > guards_after
             && acquisition.state() == State::Granted
         {
-            acquisition.guard = Some(guard::of(&item.key, item.created));
-            acquisition.epoch = election::epoch_of(root, &item.name, &item.key).unwrap_or(0);
+            acquisition.guard = Some(guard::of(&item.key, Token(item.created)));
+            acquisition.epoch = election::epoch_of(root, &item.name, &item.key).unwrap_or_default().0;
         }
 
         // A leader's entry also carries the election's pending handover request.
@@ -138,7 +139,7 @@ async fn read_at<P: Primitives>(
 pub struct Reports<P: Primitives> {
     primitives: P,
     root: Root,
-    session: i64,
+    session: SessionId,
     /// Watches of the notice key and of the session's record. `None` while a report is due.
     watches: Option<(P::Changes, P::Changes)>,
     /// The revision of the previous report.
@@ -146,7 +147,7 @@ pub struct Reports<P: Primitives> {
 }
 
 /// Follows a session's reports. The watches start with the first [`Reports::read`].
-pub fn follow<P: LeaseKeys>(primitives: &P, root: &Root, session: i64) -> Reports<P> {
+pub fn follow<P: LeaseKeys>(primitives: &P, root: &Root, session: SessionId) -> Reports<P> {
     Reports { primitives: primitives.clone(), root: root.clone(), session, watches: None, reported: None }
 }
 

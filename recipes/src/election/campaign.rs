@@ -18,6 +18,7 @@ use super::candidacy::{Enqueued, IfDeposed};
 use super::keys::{KeyRole, Keys};
 use super::state::{self, Candidates, State};
 use crate::guard;
+use crate::numbers::{Epoch, HasEpoch, HasSession, HasToken, SessionId, Token};
 use crate::primitives::{Change, Changes, Failure, Primitives};
 use crate::reads::range_request;
 use crate::refusal::Error;
@@ -51,7 +52,7 @@ pub struct Campaign<P: Primitives> {
 #[derive(Debug)]
 struct CandidateTracker {
     id: String,
-    session: i64,
+    session: SessionId,
     /// Revision of the candidacy; distinguishes it from others with the same identity.
     since_revision: i64,
     phase: Phase,
@@ -62,7 +63,7 @@ struct CandidateTracker {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Waiting,
-    Leading(i64),
+    Leading(Epoch),
     /// The candidate's key disappeared without an election; the reason is still to be found.
     Gone,
     Finished,
@@ -74,10 +75,10 @@ impl<P: Primitives> Elections<P> {
     pub async fn campaign(&self, request: &CampaignRequest) -> Result<Campaign<P>, Error> {
         let keys = self.keys(&request.name);
         let Enqueued { state, deposed_term } = self.enqueue(&keys, request, IfDeposed::Report).await?;
-        let key = keys.candidate(&request.candidate_id, request.session_id);
+        let key = keys.candidate(&request.candidate_id, request.session());
         let changes = self.primitives.watch(key, Vec::new(), state.revision + 1).await?;
 
-        let mut tracker = CandidateTracker::new(&request.candidate_id, request.session_id);
+        let mut tracker = CandidateTracker::new(&request.candidate_id, request.session());
         let events = match deposed_term {
             Some(term) => {
                 tracker.phase = Phase::Finished;
@@ -193,7 +194,8 @@ impl<P: Primitives> Campaign<P> {
         let ended = match past_term {
             Some(term) => term_ended(&term),
             None => {
-                let session_ttl = self.elections.primitives.time_to_live(self.tracker.session).await?;
+                let session_ttl =
+                    self.elections.primitives.time_to_live(self.tracker.session.lease()).await?;
                 let reason = if session_ttl.is_none() { Reason::SessionLost } else { Reason::Withdrawn };
                 Ended { reason: reason.into(), ..Ended::default() }
             }
@@ -251,20 +253,20 @@ impl<P: Primitives> Elections<P> {
 }
 
 impl CandidateTracker {
-    fn new(id: &str, session: i64) -> CandidateTracker {
+    fn new(id: &str, session: SessionId) -> CandidateTracker {
         CandidateTracker { id: id.to_owned(), session, since_revision: 0, phase: Phase::Gone, handover: None }
     }
 
     fn matches(&self, candidate: &Candidate) -> bool {
-        candidate.id == self.id && candidate.session_id == self.session
+        candidate.id == self.id && candidate.session() == self.session
     }
 
     /// Sets the phase from `state`, and returns the events that describe it.
     fn reset(&mut self, keys: &Keys, state: &State) -> Vec<Event> {
         if let Some(term) = state.led_by(&self.id, self.session) {
-            self.phase = Phase::Leading(term.epoch);
+            self.phase = Phase::Leading(term.epoch());
             self.since_revision = term.leader.as_ref().map_or(0, |leader| leader.since_revision);
-            let mut events = vec![elected_event(keys, term.epoch, term.token)];
+            let mut events = vec![elected_event(keys, term.epoch(), term.token())];
             let handover = state.handover.as_ref().map(|handover| &handover.value);
             events.extend(handover.and_then(|handover| self.on_handover(handover)));
             return events;
@@ -304,7 +306,7 @@ impl CandidateTracker {
                 && state::decode::<Candidate>(kv).is_ok_and(|leader| self.matches(&leader))
             {
                 self.phase = Phase::Leading(epoch);
-                return Some(elected_event(keys, epoch, kv.create_revision));
+                return Some(elected_event(keys, epoch, Token::of(kv)));
             }
         }
 
@@ -314,7 +316,7 @@ impl CandidateTracker {
 
     /// Applies a change to the leader of `epoch`. Returns an event if the change ends the term, or
     /// starts or ends a switchover.
-    fn apply_while_leading(&mut self, keys: &Keys, epoch: i64, change: &Change) -> Option<Event> {
+    fn apply_while_leading(&mut self, keys: &Keys, epoch: Epoch, change: &Change) -> Option<Event> {
         let mut handover = None;
         let mut handover_changed = false;
         let mut record = None;
@@ -336,7 +338,7 @@ impl CandidateTracker {
         if leader_deleted {
             self.phase = Phase::Finished;
             // Only an ended session deletes the leader key without recording the term.
-            let lost = Ended { reason: Reason::SessionLost.into(), epoch, ..Ended::default() };
+            let lost = Ended { reason: Reason::SessionLost.into(), epoch: epoch.0, ..Ended::default() };
             return Some(Event::Ended(record.as_ref().map_or(lost, term_ended)));
         }
 
@@ -360,8 +362,9 @@ impl CandidateTracker {
     }
 }
 
-fn elected_event(keys: &Keys, epoch: i64, token: i64) -> Event {
-    Event::Elected(Elected { epoch, token, guard: Some(guard::of(&keys.leader(epoch), token)) })
+fn elected_event(keys: &Keys, epoch: Epoch, token: Token) -> Event {
+    let guard = Some(guard::of(&keys.leader(epoch), token));
+    Event::Elected(Elected { epoch: epoch.0, token: token.0, guard })
 }
 
 /// Converts the record of an ended term to the campaign's final event.

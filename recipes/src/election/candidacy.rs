@@ -15,6 +15,7 @@ use super::validate::{self, CANDIDATES_MAX};
 use super::{Attempts, Elections, header};
 use crate::attempt::Attempt;
 use crate::guard;
+use crate::numbers::{Epoch, HasEpoch, HasSession, HasToken, SessionId, Token};
 use crate::primitives::{Failure, NO_LEASE, Primitives};
 use crate::reads::{Freshness, Reads, decode};
 use crate::refusal::{Error, Reason, Refusal};
@@ -43,8 +44,8 @@ impl<P: Primitives> Elections<P> {
     pub async fn stand(&self, request: &CampaignRequest) -> Result<StandResponse, Error> {
         let keys = self.keys(&request.name);
         let state = self.enqueue(&keys, request, IfDeposed::Rejoin).await?.state;
-        stand_response(&keys, &state, &request.candidate_id, request.session_id)
-            .ok_or_else(|| Refusal::session_gone(request.session_id).into())
+        stand_response(&keys, &state, &request.candidate_id, request.session())
+            .ok_or_else(|| Refusal::session_gone(request.session()).into())
     }
 
     /// Creates the candidate's key, unless the candidate already waits or leads. Returns the
@@ -58,7 +59,7 @@ impl<P: Primitives> Elections<P> {
     ) -> Result<Enqueued, Error> {
         validate::campaign(request)?;
         let id = &request.candidate_id;
-        let session = request.session_id;
+        let session = request.session();
         // The id 0 marks an untracked acquisition, which matches any existing candidacy.
         let tracked = request.acquisition_id != 0;
         let is_same_acquisition =
@@ -122,7 +123,7 @@ impl<P: Primitives> Elections<P> {
         &self,
         keys: &Keys,
         id: &str,
-        session: i64,
+        session: SessionId,
         state: &State,
     ) -> Result<Option<ElectionTerm>, Failure> {
         let reads = Reads::default().key(keys.deposed(id, session));
@@ -131,7 +132,12 @@ impl<P: Primitives> Elections<P> {
     }
 
     /// Deletes the marker of a deposed, untracked leader, so that the leader can campaign again.
-    pub(super) async fn clear_deposed(&self, keys: &Keys, id: &str, session: i64) -> Result<(), Failure> {
+    pub(super) async fn clear_deposed(
+        &self,
+        keys: &Keys,
+        id: &str,
+        session: SessionId,
+    ) -> Result<(), Failure> {
         let mut step = Step::default();
         step.delete(keys.deposed(id, session));
         step.run(&self.primitives).await.map(|_| ())
@@ -144,13 +150,13 @@ impl<P: Primitives> Elections<P> {
         request: &UpdateCandidateRequest,
     ) -> Result<UpdateCandidateResponse, Error> {
         if request.stopping_token != 0 {
-            return self.mark_stopping(&request.name, request.stopping_token).await;
+            return self.mark_stopping(&request.name, Token(request.stopping_token)).await;
         }
 
         validate::update(request)?;
         let keys = self.keys(&request.name);
         let id = &request.candidate_id;
-        let session = request.session_id;
+        let session = request.session();
 
         let mut attempts = Attempts::default();
         loop {
@@ -183,7 +189,7 @@ impl<P: Primitives> Elections<P> {
             let candidate = apply_update(&current.value, request, &state);
             let mut step = Step::default();
             step.require_unchanged(key.clone(), current.mod_revision);
-            step.put(key, &candidate, session);
+            step.put(key, &candidate, session.lease());
             let result = self.commit(step).await;
             if let Attempt::Done(revision) = attempts.record(&keys, result)? {
                 self.run_due_transitions(&keys).await?;
@@ -194,10 +200,10 @@ impl<P: Primitives> Elections<P> {
 
     /// Ends a candidacy in any state. A leader resigns, and a waiting candidate leaves the queue.
     pub async fn withdraw(&self, request: &WithdrawRequest) -> Result<WithdrawResponse, Error> {
-        validate::candidate(&request.name, &request.candidate_id, request.session_id)?;
+        validate::candidate(&request.name, &request.candidate_id, request.session())?;
         let keys = self.keys(&request.name);
         let id = &request.candidate_id;
-        let session = request.session_id;
+        let session = request.session();
 
         let mut attempts = Attempts::default();
         loop {
@@ -207,9 +213,12 @@ impl<P: Primitives> Elections<P> {
             };
 
             if let Some(term) = state.led_by(id, session) {
-                let token = term.token;
-                let resignation =
-                    ElectionResignRequest { name: request.name.clone(), token, ..Default::default() };
+                let token = term.token();
+                let resignation = ElectionResignRequest {
+                    name: request.name.clone(),
+                    token: token.0,
+                    ..Default::default()
+                };
                 // If a switchover's target is gone, this only aborts the switchover. The term is
                 // then still current, and the next round resigns.
                 self.resign(&resignation).await?;
@@ -246,14 +255,14 @@ impl<P: Primitives> Elections<P> {
     /// Builds the transaction that deletes a waiting candidate's key, unless the key has been
     /// deleted or recreated since it was read. Notifies the session of a tracked candidate.
     fn delete_candidate(&self, keys: &Keys, candidate: &Candidate) -> Step {
-        let key = keys.candidate(&candidate.id, candidate.session_id);
+        let key = keys.candidate(&candidate.id, candidate.session());
         let mut step = Step::default();
         step.require_created(key.clone(), candidate.since_revision);
         step.delete(key);
 
         let is_tracked = candidate.acquisition_id != 0;
         if is_tracked {
-            tracking::notify(&mut step, &self.root, candidate.session_id);
+            tracking::notify(&mut step, &self.root, candidate.session());
         }
         step
     }
@@ -261,12 +270,17 @@ impl<P: Primitives> Elections<P> {
 
 /// Builds the response for a leading or waiting candidate. Returns `None` if the candidate is not
 /// in the election.
-pub(super) fn stand_response(keys: &Keys, state: &State, id: &str, session: i64) -> Option<StandResponse> {
+pub(super) fn stand_response(
+    keys: &Keys,
+    state: &State,
+    id: &str,
+    session: SessionId,
+) -> Option<StandResponse> {
     let response = StandResponse { header: header(state.revision), ..StandResponse::default() };
     if let Some(term) = state.led_by(id, session) {
         return Some(StandResponse {
             outcome: StandOutcome::Leading.into(),
-            guard: Some(guard::of(&keys.leader(term.epoch), term.token)),
+            guard: Some(guard::of(&keys.leader(term.epoch()), term.token())),
             term: Some(term.clone()),
             handover: state.handover.as_ref().map(|handover| handover.value.clone()),
             ..response
@@ -287,7 +301,7 @@ pub(super) fn stand_response(keys: &Keys, state: &State, id: &str, session: i64)
 /// Fails if the session already has a candidate with the requested id, or the election is full.
 fn check_may_enter(keys: &Keys, state: &State, request: &CampaignRequest) -> Result<(), Refusal> {
     let id = &request.candidate_id;
-    if state.candidate(id, request.session_id).is_some() {
+    if state.candidate(id, request.session()).is_some() {
         let text = format!(
             "candidate {id:?} of this session is already in election {:?}; use another id",
             keys.name()
@@ -306,7 +320,7 @@ fn check_may_enter(keys: &Keys, state: &State, request: &CampaignRequest) -> Res
 /// waiting nor leading. Also stores the default policy if there is none, because elections are
 /// listed by their policy keys. Deletes the record of this candidate's earlier deposition.
 fn create_candidate(step: &mut Step, keys: &Keys, state: &State, request: &CampaignRequest) {
-    debug_assert!(state.candidate(&request.candidate_id, request.session_id).is_none());
+    debug_assert!(state.candidate(&request.candidate_id, request.session()).is_none());
     let candidate = Candidate {
         id: request.candidate_id.clone(),
         session_id: request.session_id,
@@ -324,12 +338,12 @@ fn create_candidate(step: &mut Step, keys: &Keys, state: &State, request: &Campa
         ..Candidate::default()
     };
 
-    let key = keys.candidate(&candidate.id, candidate.session_id);
+    let key = keys.candidate(&candidate.id, candidate.session());
     let term_revision = state.last.as_ref().map_or(0, |last| last.mod_revision);
     step.require_absent(key.clone());
     step.require_unchanged(keys.latest_term(), term_revision);
-    step.put(key, &candidate, candidate.session_id);
-    step.delete(keys.deposed(&candidate.id, candidate.session_id));
+    step.put(key, &candidate, candidate.session().lease());
+    step.delete(keys.deposed(&candidate.id, candidate.session()));
 
     // Each candidate enters in a revision of its own, so concurrent ones cannot have filled the
     // election unless one of them has entered this late.
@@ -348,7 +362,7 @@ fn create_candidate(step: &mut Step, keys: &Keys, state: &State, request: &Campa
 /// Returns the candidate with the fields that the request sets.
 fn apply_update(candidate: &Candidate, request: &UpdateCandidateRequest, state: &State) -> Candidate {
     // An ended term stays ended, so the transaction need not compare it.
-    let is_final = !state.has_leader && request.ended_epoch == Some(state.epoch());
+    let is_final = !state.has_leader && request.ended_epoch.map(Epoch) == Some(state.epoch());
     let report = match request.rank {
         _ if request.ineligible() => None,
         Some(_) => is_final.then(|| state.vacancy()),

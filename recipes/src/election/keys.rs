@@ -1,7 +1,8 @@
 //! Builds and parses the keys of an election. Their layout is a public contract
 //! (docs/reference/key-layout.md).
 
-use crate::key::{Root, hexadecimal};
+use crate::key::Root;
+use crate::numbers::{Epoch, SessionId};
 
 /// Builds the keys of one election.
 #[derive(Clone, Debug)]
@@ -16,13 +17,13 @@ pub enum KeyRole {
     /// The latest term, current or ended.
     LatestTerm,
     /// Holder key of a term, attached to the leader's session.
-    Leader(i64),
+    Leader(Epoch),
     /// An ended term.
-    PastTerm(i64),
+    PastTerm(Epoch),
     /// A waiting candidate, attached to its session.
     Candidate {
         id: String,
-        session: i64,
+        session: SessionId,
     },
     /// The switchover in progress.
     Handover,
@@ -40,10 +41,10 @@ impl KeyRole {
     pub(crate) fn parse(role: &[&str]) -> Option<KeyRole> {
         Some(match role {
             ["term", "now"] => KeyRole::LatestTerm,
-            ["term", "leader", epoch] => KeyRole::Leader(epoch.parse().ok()?),
-            ["term", "past", epoch] => KeyRole::PastTerm(epoch.parse().ok()?),
+            ["term", "leader", epoch] => KeyRole::Leader(Epoch(epoch.parse().ok()?)),
+            ["term", "past", epoch] => KeyRole::PastTerm(Epoch(epoch.parse().ok()?)),
             ["candidate", id, session] => {
-                KeyRole::Candidate { id: (*id).to_owned(), session: parse_session(session)? }
+                KeyRole::Candidate { id: (*id).to_owned(), session: SessionId::from_segment(session)? }
             }
             ["handover"] => KeyRole::Handover,
             ["transfer", id] => KeyRole::Transfer((*id).to_owned()),
@@ -113,22 +114,22 @@ impl Keys {
         self.key(&["term", "now"])
     }
 
-    pub(super) fn leader(&self, epoch: i64) -> Vec<u8> {
+    pub(super) fn leader(&self, epoch: Epoch) -> Vec<u8> {
         self.key(&["term", "leader", &format_epoch(epoch)])
     }
 
-    pub(super) fn past_term(&self, epoch: i64) -> Vec<u8> {
+    pub(super) fn past_term(&self, epoch: Epoch) -> Vec<u8> {
         self.key(&["term", "past", &format_epoch(epoch)])
     }
 
-    pub(super) fn candidate(&self, id: &str, session: i64) -> Vec<u8> {
-        self.key(&["candidate", id, &hexadecimal(session)])
+    pub(super) fn candidate(&self, id: &str, session: SessionId) -> Vec<u8> {
+        self.key(&["candidate", id, session.segment().as_str()])
     }
 
     /// Returns the key that marks an untracked leader as deposed until the leader has been
     /// notified.
-    pub(super) fn deposed(&self, id: &str, session: i64) -> Vec<u8> {
-        self.key(&["deposed", id, &hexadecimal(session)])
+    pub(super) fn deposed(&self, id: &str, session: SessionId) -> Vec<u8> {
+        self.key(&["deposed", id, session.segment().as_str()])
     }
 
     pub(super) fn handover(&self) -> Vec<u8> {
@@ -198,12 +199,8 @@ impl Keys {
 }
 
 /// Formats an epoch with a fixed width, so that key order equals numeric order.
-fn format_epoch(epoch: i64) -> String {
-    format!("{epoch:019}")
-}
-
-fn parse_session(segment: &str) -> Option<i64> {
-    Some(u64::from_str_radix(segment, 16).ok()?.cast_signed())
+fn format_epoch(epoch: Epoch) -> String {
+    format!("{:019}", epoch.0)
 }
 
 #[cfg(test)]
@@ -215,13 +212,13 @@ mod tests {
     #[test]
     fn keys_parse_back_to_their_roles() {
         let keys = Keys::new(Root::server(), "db/main");
-        let candidate = KeyRole::Candidate { id: "n/1".into(), session: -7 };
+        let candidate = KeyRole::Candidate { id: "n/1".into(), session: SessionId(-7) };
 
         for (key, role) in [
             (keys.latest_term(), KeyRole::LatestTerm),
-            (keys.leader(12), KeyRole::Leader(12)),
-            (keys.past_term(3), KeyRole::PastTerm(3)),
-            (keys.candidate("n/1", -7), candidate),
+            (keys.leader(Epoch(12)), KeyRole::Leader(Epoch(12))),
+            (keys.past_term(Epoch(3)), KeyRole::PastTerm(Epoch(3))),
+            (keys.candidate("n/1", SessionId(-7)), candidate),
             (keys.handover(), KeyRole::Handover),
             (keys.transfer("t"), KeyRole::Transfer("t".into())),
             (keys.timer(Timer::Deadline), KeyRole::Timer(Timer::Deadline)),

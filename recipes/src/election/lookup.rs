@@ -14,6 +14,7 @@ use super::state::{self, Candidates, State};
 use super::{Elections, header, quorum, validate};
 use crate::guard;
 use crate::key::key_after;
+use crate::numbers::{Epoch, HasEpoch, HasToken};
 use crate::primitives::{Failure, Primitives};
 use crate::reads::{Freshness, Reads, range_request};
 use crate::refusal::Error;
@@ -36,7 +37,7 @@ impl<P: Primitives> Elections<P> {
             header: header(state.revision),
             vacant: leading.is_none(),
             term: state.last.as_ref().map(|last| last.value.clone()),
-            guard: leading.map(|term| guard::of(&keys.leader(term.epoch), term.token)),
+            guard: leading.map(|term| guard::of(&keys.leader(term.epoch()), term.token())),
             pause: pause_reason(&state).into(),
             awaits_reports: leading.is_none() && state.policy.has_quorum(),
             ..ElectionLeaderResponse::default()
@@ -79,14 +80,14 @@ impl<P: Primitives> Elections<P> {
 
         // An unset limit selects the default, and an unset `before_epoch` the newest terms.
         let limit = if request.limit <= 0 { HISTORY_PAGE } else { request.limit.min(HISTORY_PAGE_MAX) };
-        let requested_end = if request.before_epoch <= 0 { i64::MAX } else { request.before_epoch };
-        let end_epoch = requested_end.min(state.epoch() + 1);
+        let requested_end = Epoch(if request.before_epoch <= 0 { i64::MAX } else { request.before_epoch });
+        let end_epoch = requested_end.min(state.epoch().next());
 
         // The history contains only ended terms, so add the running term separately.
         let latest = state.last.map(|last| last.value);
-        let running = latest.filter(|term| term.end() == End::Running && term.epoch < end_epoch);
+        let running = latest.filter(|term| term.end() == End::Running && term.epoch() < end_epoch);
         let (past_end, past_limit) = match &running {
-            Some(term) => (term.epoch, limit - 1),
+            Some(term) => (term.epoch(), limit - 1),
             None => (end_epoch, limit),
         };
 
@@ -100,13 +101,14 @@ impl<P: Primitives> Elections<P> {
     async fn read_history_page(
         &self,
         keys: &Keys,
-        end: i64,
+        end: Epoch,
         limit: i64,
         revision: i64,
     ) -> Result<(Vec<ElectionTerm>, bool), Failure> {
         let terms = |from, to| (keys.past_term(from), keys.past_term(to));
-        let start = (end - limit).max(0);
-        let reads = Reads::default().full_range(terms(start, end)).count(terms(0, start)).at(revision);
+        let start = end.back(limit);
+        let reads =
+            Reads::default().full_range(terms(start, end)).count(terms(Epoch::NONE, start)).at(revision);
         let mut found = reads.run(&self.primitives, Freshness::Linearizable).await?;
         let mut kvs = found.take();
         let mut has_older = found.counts.last().is_some_and(|older| *older > 0);
@@ -114,7 +116,11 @@ impl<P: Primitives> Elections<P> {
         // Epochs are consecutive, unless an operator has skipped some.
         let limit = usize::try_from(limit).unwrap_or(0);
         if has_older && kvs.len() < limit {
-            kvs = self.primitives.range(RangeRequest { revision, ..range_request(terms(0, end)) }).await?.kvs;
+            kvs = self
+                .primitives
+                .range(RangeRequest { revision, ..range_request(terms(Epoch::NONE, end)) })
+                .await?
+                .kvs;
             has_older = kvs.len() > limit;
         }
 

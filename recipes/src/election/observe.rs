@@ -14,6 +14,7 @@ use super::campaign::changed_keys;
 use super::keys::{KeyRole, Keys};
 use super::state;
 use super::validate;
+use crate::numbers::{Epoch, HasEpoch, HasToken};
 use crate::pager::Pager;
 use crate::primitives::{Change, Changes, Failure, Primitives};
 use crate::reads::{Freshness, Reads, range_request};
@@ -38,7 +39,7 @@ pub struct Observation<P: Primitives> {
 #[derive(Debug, Default)]
 pub(super) struct TermTracker {
     /// The last epoch whose start was reported, or skipped as not of interest.
-    epoch: i64,
+    epoch: Epoch,
     /// The term of that epoch until its end has been reported.
     running: Option<ElectionTerm>,
     /// Start with the current state instead of a given epoch.
@@ -53,7 +54,7 @@ impl<P: Primitives> Elections<P> {
         let mut observation = Observation {
             elections: self.clone(),
             keys: self.keys(&request.name),
-            tracker: TermTracker::starting_at(request.from_epoch),
+            tracker: TermTracker::starting_at(Epoch(request.from_epoch)),
             changes: None,
             ready: VecDeque::new(),
             revision: 0,
@@ -120,10 +121,10 @@ impl<P: Primitives> Observation<P> {
     }
 
     /// Returns the recorded terms from this epoch on, at this revision.
-    async fn read_past_terms(&self, from_epoch: i64, revision: i64) -> Result<Vec<ElectionTerm>, Failure> {
+    async fn read_past_terms(&self, from_epoch: Epoch, revision: i64) -> Result<Vec<ElectionTerm>, Failure> {
         let mut terms = Vec::new();
         let (_, to) = self.keys.past_terms();
-        let all = range_request((self.keys.past_term(from_epoch.max(0)), to));
+        let all = range_request((self.keys.past_term(from_epoch), to));
 
         let mut pager = Pager::new(RangeRequest { revision, limit: TERMS_PER_READ, ..all });
         while let Some(page) = pager.next(&self.elections.primitives).await? {
@@ -138,19 +139,19 @@ impl<P: Primitives> Observation<P> {
 impl TermTracker {
     /// Creates a tracker that reports terms from `epoch` on, or from the current term if `epoch` is
     /// 0.
-    pub(super) fn starting_at(epoch: i64) -> TermTracker {
-        TermTracker { epoch: epoch.max(1) - 1, from_now: epoch <= 0, ..TermTracker::default() }
+    pub(super) fn starting_at(epoch: Epoch) -> TermTracker {
+        TermTracker { epoch: epoch.back(1), from_now: epoch <= Epoch::NONE, ..TermTracker::default() }
     }
 
     /// Returns the first epoch whose record is still to be reported.
-    fn next_epoch(&self, latest: Option<&ElectionTerm>) -> i64 {
+    fn next_epoch(&self, latest: Option<&ElectionTerm>) -> Epoch {
         if self.running.is_some() {
             // The end of this term has not been reported yet.
             return self.epoch;
         }
         match latest {
-            Some(latest) if self.from_now => latest.epoch,
-            _ => self.epoch + 1,
+            Some(latest) if self.from_now => latest.epoch(),
+            _ => self.epoch.next(),
         }
     }
 
@@ -165,19 +166,19 @@ impl TermTracker {
     ) -> Vec<Event> {
         let mut events = Vec::new();
         let is_first_replay = !self.has_replayed;
-        let latest_epoch = latest.map_or(0, |latest| latest.epoch);
+        let latest_epoch = latest.map_or(Epoch::NONE, ElectionTerm::epoch);
 
         if self.from_now {
             self.from_now = false;
             // For an observer that starts during a vacancy, report the vacancy and not the previous
             // term.
-            self.epoch = if has_leader { latest_epoch - 1 } else { latest_epoch };
+            self.epoch = if has_leader { latest_epoch.back(1) } else { latest_epoch };
         }
 
         // Report the ended terms, and any vacancy after each.
         for (index, term) in past.iter().enumerate() {
             self.report_start(term, &mut events);
-            let latest_if_next = latest.filter(|latest| latest.epoch == term.epoch + 1);
+            let latest_if_next = latest.filter(|latest| latest.epoch() == term.epoch().next());
             let successor = past.get(index + 1).or(latest_if_next);
             let is_new_end = self.report_end(term, &mut events);
             if is_new_end && left_vacancy(term, successor) {
@@ -199,7 +200,7 @@ impl TermTracker {
 
         // A new observer of a vacant election always receives an initial event.
         if is_first_replay && events.is_empty() && !has_leader && latest_epoch == self.epoch {
-            events.push(Event::Vacant(Vacant { epoch: latest_epoch }));
+            events.push(Event::Vacant(Vacant { epoch: latest_epoch.0 }));
         }
         self.has_replayed = true;
         events
@@ -230,7 +231,7 @@ impl TermTracker {
         let mut events = Vec::new();
         let mut ended = false;
         if let Some(running) = &self.running
-            && deleted_epoch == Some(running.epoch)
+            && deleted_epoch == Some(running.epoch())
         {
             // A leader key that is deleted without a term record means that the session expired.
             let record = record.unwrap_or_else(|| expired_term(running));
@@ -246,7 +247,7 @@ impl TermTracker {
         }
 
         if ended && !started {
-            events.push(Event::Vacant(Vacant { epoch: self.epoch }));
+            events.push(Event::Vacant(Vacant { epoch: self.epoch.0 }));
         }
         Ok(events)
     }
@@ -254,17 +255,17 @@ impl TermTracker {
     /// Appends a `Started` event for `term`, preceded by a `Gap` if terms were missed. Returns
     /// false if the start has been reported already.
     fn report_start(&mut self, term: &ElectionTerm, events: &mut Vec<Event>) -> bool {
-        if term.epoch <= self.epoch {
+        if term.epoch() <= self.epoch {
             return false;
         }
 
         // If the previous term's end was missed, it is part of the gap.
-        let first_missed = if self.running.is_some() { self.epoch } else { self.epoch + 1 };
-        if first_missed < term.epoch {
-            events.push(Event::Gap(Gap { from: first_missed, to: term.epoch - 1 }));
+        let first_missed = if self.running.is_some() { self.epoch } else { self.epoch.next() };
+        if first_missed < term.epoch() {
+            events.push(Event::Gap(Gap { from: first_missed.0, to: term.epoch().back(1).0 }));
         }
 
-        self.epoch = term.epoch;
+        self.epoch = term.epoch();
         // The record may be of an ended term, so clear the fields that describe its end.
         let started = ElectionTerm {
             end: End::Running.into(),
@@ -283,10 +284,10 @@ impl TermTracker {
     /// Appends an `Ended` event if `term` is the running term. Returns whether the event was
     /// appended.
     fn report_end(&mut self, term: &ElectionTerm, events: &mut Vec<Event>) -> bool {
-        if self.running.as_ref().is_none_or(|running| running.epoch != term.epoch) {
+        if self.running.as_ref().is_none_or(|running| running.epoch() != term.epoch()) {
             return false;
         }
-        debug_assert_eq!(term.epoch, self.epoch);
+        debug_assert_eq!(term.epoch(), self.epoch);
         self.running = None;
         events.push(Event::Ended(term.clone()));
         true
@@ -294,7 +295,7 @@ impl TermTracker {
 
     /// Reports the running term's published value if it is newer than the last reported one.
     fn report_value(&mut self, term: &ElectionTerm, events: &mut Vec<Event>) {
-        let Some(running) = self.running.as_mut().filter(|running| running.epoch == term.epoch) else {
+        let Some(running) = self.running.as_mut().filter(|running| running.epoch() == term.epoch()) else {
             return;
         };
         if term.seq <= running.seq {
@@ -320,6 +321,7 @@ fn expired_term(term: &ElectionTerm) -> ElectionTerm {
 /// there is one.
 fn left_vacancy(term: &ElectionTerm, successor: Option<&ElectionTerm>) -> bool {
     // A direct successor's token is the revision that ended this term.
-    let has_direct_successor = successor.is_some_and(|successor| successor.token == term.end_revision);
+    let has_direct_successor =
+        successor.is_some_and(|successor| successor.token().revision() == term.end_revision);
     term.end() == End::SessionExpired || !has_direct_successor
 }

@@ -11,6 +11,7 @@ use super::keys::Keys;
 use super::state::{Candidates, State};
 use super::{Attempts, Elections, header, validate};
 use crate::attempt::Attempt;
+use crate::numbers::Epoch;
 use crate::primitives::{NO_LEASE, Primitives};
 use crate::refusal::{Error, Reason, Refusal};
 use crate::step::Step;
@@ -70,8 +71,9 @@ impl<P: Primitives> Elections<P> {
             let mut step = Step::default();
             step.require_unchanged(keys.policy(), state.policy.mod_revision);
             step.put(keys.policy(), &stored, NO_LEASE);
-            if policy.after_epoch > state.epoch() {
-                skip_epochs(keys, &state, policy.after_epoch, &mut step)?;
+            let after_epoch = Epoch(policy.after_epoch);
+            if after_epoch > state.epoch() {
+                skip_epochs(keys, &state, after_epoch, &mut step)?;
             }
 
             if let Attempt::Done(_) = attempts.record(keys, self.commit(step).await)? {
@@ -111,7 +113,7 @@ fn check_list_change(policy: &ElectionPolicy, state: &State) -> Result<(), Refus
 
 /// Makes `step` replace the latest term with an ended one that has `epoch` and no leader. The history lacks
 /// it, so observers see a gap.
-fn skip_epochs(keys: &Keys, state: &State, epoch: i64, step: &mut Step) -> Result<(), Refusal> {
+fn skip_epochs(keys: &Keys, state: &State, epoch: Epoch, step: &mut Step) -> Result<(), Refusal> {
     if !state.is_free() {
         let text = format!(
             "cannot skip to epoch {epoch} while the leader of epoch {} may work; stop it first",
@@ -121,7 +123,7 @@ fn skip_epochs(keys: &Keys, state: &State, epoch: i64, step: &mut Step) -> Resul
     }
 
     let term = ElectionTerm {
-        epoch,
+        epoch: epoch.0,
         end: End::Resigned.into(),
         note: "epochs were skipped".to_owned(),
         start_unix_ms: state.unix_ms,
@@ -140,7 +142,7 @@ fn completed(requested: &ElectionPolicy, state: &State) -> Result<ElectionPolicy
     let current = &state.policy.eligibility;
     let current_ids = &current.replicas;
     let ids = requested.replicas.as_ref().map_or(current_ids, |replicas| &replicas.ids).clone();
-    let majority = |ids: &[String]| ids.len() as i64 / 2 + 1;
+    let majority = |ids: &[String]| tenure_proto::majority(ids.len()) as i64;
 
     // Version 0.7.0 does not store the choice.
     let was_majority = !current_ids.is_empty() && current.quorum == majority(current_ids);

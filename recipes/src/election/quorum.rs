@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use tenure_proto::tenure::v1::{Candidate, FinalRank, RankReport};
 
 use super::eligibility::Eligibility;
+use crate::numbers::HasSession;
 use crate::planted::{self, Bug};
 
 /// Maximum number of candidates in each list of a description.
@@ -47,7 +48,9 @@ impl<'a> Reports<'a> {
         Reports { quorum, eligibility, reported, silent, ineligible, last_leader, is_list_outdated }
     }
 
-    /// Returns a candidate that may have commits of a later list than the one that a recovery brought back.
+    /// Returns a candidate that is not in the list of replicas, and has a greater rank than all that have
+    /// reported. Looks for one only after a recovery: the restored list may be outdated, and such a
+    /// candidate may have joined after the backup and have acknowledged commits that the others lack.
     pub fn unlisted_ahead(&self) -> Option<&'a Candidate> {
         if !self.is_list_outdated {
             return None;
@@ -66,7 +69,7 @@ impl<'a> Reports<'a> {
     }
 
     pub fn includes(&self, candidate: &Candidate) -> bool {
-        self.reported.iter().any(|one| one.id == candidate.id && one.session_id == candidate.session_id)
+        self.reported.iter().any(|one| one.id == candidate.id && one.session() == candidate.session())
     }
 
     pub fn final_ranks(&self) -> Vec<FinalRank> {

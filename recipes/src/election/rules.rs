@@ -12,6 +12,7 @@ use tenure_proto::tenure::v1::{
 use super::keys::Timer;
 use super::state::{DEADLINE_S, State, StoredValue};
 use super::transition::{Ending, HandoverChange, Start, Transition};
+use crate::numbers::{Epoch, HasEpoch, HasSession, HasToken, SessionId, Token};
 use crate::planted::{self, Bug};
 
 /// Result of a rule: an outcome, or a transition with the outcome to return once it has succeeded.
@@ -36,6 +37,8 @@ pub(super) enum TransferStatus {
     Finished(EndedTransfer),
     /// The target already leads.
     AlreadyLeader(Box<ElectionTerm>),
+    /// The request itself has elected the target, for this epoch.
+    Elected(Epoch),
     Rejected(Reason),
 }
 
@@ -50,7 +53,7 @@ pub(super) fn due_transition(state: &State) -> Option<Transition> {
 /// Decides a leader's request to resign. The successor is the candidate named in the request, else
 /// the target of a switchover in progress, else the best candidate.
 pub(super) fn resign(state: &State, request: &ElectionResignRequest) -> Verdict<Departure> {
-    if state.current(request.token).is_none() {
+    if state.current(request.token()).is_none() {
         return Verdict::Respond(Departure::NotCurrent);
     }
 
@@ -58,7 +61,7 @@ pub(super) fn resign(state: &State, request: &ElectionResignRequest) -> Verdict<
     let handover_target = state.handover_target();
     let names_successor = !request.successor_id.is_empty();
     let designated = if names_successor {
-        state.find_eligible(&request.successor_id, request.successor_session_id)
+        state.find_eligible(&request.successor_id, SessionId(request.successor_session_id))
     } else {
         handover_target
     };
@@ -100,7 +103,7 @@ pub(super) fn resign(state: &State, request: &ElectionResignRequest) -> Verdict<
         Some(_) if handover.is_some() => Transition::default(),
         Some(successor) => request_handover(Handover {
             transfer_id: format!("resignation-{}", state.epoch()),
-            epoch: state.epoch(),
+            epoch: state.epoch().0,
             to_candidate_id: successor.value.id.clone(),
             to_session_id: successor.value.session_id,
             deadline_s: DEADLINE_S,
@@ -119,8 +122,8 @@ pub(super) fn resign(state: &State, request: &ElectionResignRequest) -> Verdict<
 
 /// Decides an operator's request to depose the leader with `token`. If that leader is deposed
 /// already and still blocks successors, `skip_delay` ends the wait.
-pub(super) fn depose(state: &State, token: i64, note: &str, skip_delay: bool) -> Verdict<Departure> {
-    let is_latest = state.last.as_ref().is_some_and(|last| last.value.token == token);
+pub(super) fn depose(state: &State, token: Token, note: &str, skip_delay: bool) -> Verdict<Departure> {
+    let is_latest = state.last.as_ref().is_some_and(|last| last.value.token() == token);
     if skip_delay && is_latest && state.is_running(Timer::Revocation) {
         let mut stopped_timers = vec![Timer::Revocation, Timer::DelayPending];
         stopped_timers.retain(|timer| state.is_running(*timer));
@@ -139,7 +142,7 @@ pub(super) fn depose(state: &State, token: i64, note: &str, skip_delay: bool) ->
 }
 
 /// Ends the term of a leader whose session is being killed.
-pub(super) fn kill(state: &State, token: i64, ended: &Ended) -> Verdict<()> {
+pub(super) fn kill(state: &State, token: Token, ended: &Ended) -> Verdict<()> {
     if state.current(token).is_none() {
         return Verdict::Respond(());
     }
@@ -168,17 +171,16 @@ pub(super) fn switch_over(state: &State, request: &TransferRequest) -> Verdict<T
         Some(_) | None => {}
     }
 
-    if request.epoch.is_some_and(|epoch| epoch != state.epoch()) {
+    if request.epoch.is_some_and(|epoch| Epoch(epoch) != state.epoch()) {
         return Verdict::Respond(TransferStatus::Rejected(Reason::Superseded));
     }
     let Some(term) = state.leading() else {
         return Verdict::Respond(TransferStatus::Rejected(Reason::NoLeader));
     };
 
-    // Session 0 selects the candidate by its id alone.
     let id = &request.to_candidate_id;
-    let session = request.to_session_id;
-    let is_target = |leader: &Candidate| leader.id == *id && (session == 0 || leader.session_id == session);
+    let session = request.session();
+    let is_target = |leader: &Candidate| leader.id == *id && session.selects(leader.session());
     if term.leader.as_ref().is_some_and(is_target) {
         return Verdict::Respond(TransferStatus::AlreadyLeader(Box::new(term.clone())));
     }
@@ -231,14 +233,14 @@ pub(super) fn accept_loss(state: &State, request: &TransferRequest) -> Verdict<T
     if let Some(term) = state.leading().filter(is_target) {
         return Verdict::Respond(TransferStatus::AlreadyLeader(Box::new(term.clone())));
     }
-    if request.epoch != Some(state.epoch()) {
+    if request.epoch.map(Epoch) != Some(state.epoch()) {
         return reject(Reason::Superseded);
     }
 
     if !state.is_free() || !state.policy.has_quorum() {
         return reject(Reason::NoLoss);
     }
-    if state.find_eligible(&request.to_candidate_id, request.to_session_id).is_none() {
+    if state.find_eligible(&request.to_candidate_id, request.session()).is_none() {
         return reject(Reason::TargetGone);
     }
 
@@ -257,8 +259,7 @@ pub(super) fn accept_loss(state: &State, request: &TransferRequest) -> Verdict<T
     // A report that has arrived since the read may be greater.
     transition.start.iter_mut().for_each(|start| start.by_order = true);
     transition.handover = state.handover.as_ref().map(|_| aborted(Reason::Superseded));
-    // The caller reads the term from the decision.
-    Verdict::Apply(Box::new(transition), TransferStatus::Rejected(Reason::Superseded))
+    Verdict::Apply(Box::new(transition), TransferStatus::Elected(state.epoch().next()))
 }
 
 /// Returns the transition due during a term: a preemption, or the end of a switchover.
@@ -267,7 +268,7 @@ fn due_with_leader(state: &State, term: &ElectionTerm) -> Option<Transition> {
         return due_preemption(state, term);
     };
     // A switchover applies only to the term in which it was requested.
-    if handover.epoch != term.epoch {
+    if handover.epoch() != term.epoch() {
         return Some(abort_handover(Reason::Superseded));
     }
     if state.handover_target().is_none() {
@@ -308,7 +309,7 @@ fn due_preemption(state: &State, term: &ElectionTerm) -> Option<Transition> {
 
     Some(request_handover(Handover {
         // A new id for each preferred candidacy.
-        transfer_id: format!("preemption-{}-{}", term.epoch, best.value.since_revision),
+        transfer_id: format!("preemption-{}-{}", term.epoch(), best.value.since_revision),
         epoch: term.epoch,
         to_candidate_id: best.value.id.clone(),
         to_session_id: best.value.session_id,
@@ -387,7 +388,7 @@ fn fill_vacancy(state: &State) -> Transition {
 /// switchover is awaited until the deadline, and wins a tie.
 fn elect_by_quorum(state: &State) -> Transition {
     let reports = state.reports();
-    let winner = reports.winner().and_then(|winner| state.find_eligible(&winner.id, winner.session_id));
+    let winner = reports.winner().and_then(|winner| state.find_eligible(&winner.id, winner.session()));
     let elect = |candidate: Option<&StoredValue<Candidate>>, handover| {
         let mut transition = candidate.map_or_else(Transition::default, |_| start_term(state, candidate));
         // A report that has arrived since the read may be greater.
@@ -488,6 +489,6 @@ fn aborted(reason: Reason) -> HandoverChange {
 }
 
 fn is_same_candidate(left: Option<&StoredValue<Candidate>>, right: Option<&StoredValue<Candidate>>) -> bool {
-    let identity = |stored: &StoredValue<Candidate>| (stored.value.id.clone(), stored.value.session_id);
+    let identity = |stored: &StoredValue<Candidate>| (stored.value.id.clone(), stored.value.session());
     left.map(identity) == right.map(identity)
 }

@@ -15,6 +15,7 @@ use tenure_proto::tenure::v1::{
 use super::eligibility::Eligibility;
 use super::keys::{KeyRole, Keys, Timer};
 use super::quorum::Reports;
+use crate::numbers::{Epoch, HasEpoch, HasSession, HasToken, SessionId, Token};
 use crate::planted::{self, Bug};
 use crate::primitives::Failure;
 use crate::reads::{ReadResults, Reads};
@@ -44,7 +45,7 @@ pub(super) struct State {
     pub timers: Vec<Timer>,
     pub handover: Option<StoredValue<Handover>>,
     /// The epoch after which the settling period started, and when.
-    pub settling: Option<StoredValue<i64>>,
+    pub settling: Option<StoredValue<Epoch>>,
     /// Completed switchovers on record, oldest first.
     pub transfers: Vec<StoredValue<EndedTransfer>>,
     /// End of the lost leader's session, if known. Read separately.
@@ -62,7 +63,7 @@ pub(super) enum Candidates<'a> {
     /// All if there is no leader, and otherwise none.
     IfVacant,
     /// Only the one with this id and session.
-    One(&'a str, i64),
+    One(&'a str, SessionId),
     None,
 }
 
@@ -154,7 +155,7 @@ impl State {
         state.policy = Policy::from_message(policy);
         // Only the leader key of the latest term counts.
         state.has_leader =
-            leader_epoch.is_some() && leader_epoch == state.last.as_ref().map(|last| last.value.epoch);
+            leader_epoch.is_some() && leader_epoch == state.last.as_ref().map(|last| last.value.epoch());
         state.candidates.sort_by_key(|candidate| sort_key(&candidate.value));
         if state.policy.has_quorum() && !planted::is(Bug::PriorityFirst) {
             // The sort is stable, so priority and age still decide among equal ranks.
@@ -176,7 +177,7 @@ impl State {
             KeyRole::Timer(timer) => self.timers.push(timer),
             KeyRole::Handover => self.handover = Some(decode_stored(kv)?),
             KeyRole::Settling => {
-                let epoch = std::str::from_utf8(&kv.value).ok().and_then(|text| text.parse().ok());
+                let epoch = std::str::from_utf8(&kv.value).ok().and_then(|text| text.parse().ok().map(Epoch));
                 let value = epoch.ok_or_else(|| invalid_value(kv))?;
                 self.settling = Some(StoredValue { value, mod_revision: kv.mod_revision });
             }
@@ -186,9 +187,9 @@ impl State {
         Ok(())
     }
 
-    /// Returns the latest term's epoch, or 0 if there was none.
-    pub(super) fn epoch(&self) -> i64 {
-        self.last.as_ref().map_or(0, |last| last.value.epoch)
+    /// Returns the latest term's epoch, or [`Epoch::NONE`].
+    pub(super) fn epoch(&self) -> Epoch {
+        self.last.as_ref().map_or(Epoch::NONE, |last| last.value.epoch())
     }
 
     /// Returns the current term if its leader has a session.
@@ -197,14 +198,14 @@ impl State {
     }
 
     /// Returns the current term if it has this token.
-    pub(super) fn current(&self, token: i64) -> Option<&ElectionTerm> {
-        self.leading().filter(|term| term.token == token)
+    pub(super) fn current(&self, token: Token) -> Option<&ElectionTerm> {
+        self.leading().filter(|term| term.token() == token)
     }
 
     /// Returns the current term if this candidate leads it.
-    pub(super) fn led_by(&self, id: &str, session: i64) -> Option<&ElectionTerm> {
+    pub(super) fn led_by(&self, id: &str, session: SessionId) -> Option<&ElectionTerm> {
         self.leading().filter(|term| {
-            term.leader.as_ref().is_some_and(|leader| leader.id == id && leader.session_id == session)
+            term.leader.as_ref().is_some_and(|leader| leader.id == id && leader.session() == session)
         })
     }
 
@@ -223,7 +224,7 @@ impl State {
     }
 
     /// Returns the candidate with this identity if it waits or leads.
-    pub(super) fn candidate(&self, id: &str, session: i64) -> Option<&Candidate> {
+    pub(super) fn candidate(&self, id: &str, session: SessionId) -> Option<&Candidate> {
         match self.led_by(id, session) {
             Some(term) => term.leader.as_ref(),
             None => self.position(id, session).map(|index| &self.candidates[index].value),
@@ -243,10 +244,10 @@ impl State {
     }
 
     /// Returns the candidate's index in the order of election.
-    pub(super) fn position(&self, id: &str, session: i64) -> Option<usize> {
+    pub(super) fn position(&self, id: &str, session: SessionId) -> Option<usize> {
         self.candidates
             .iter()
-            .position(|candidate| candidate.value.id == id && candidate.value.session_id == session)
+            .position(|candidate| candidate.value.id == id && candidate.value.session() == session)
     }
 
     /// Returns the first eligible candidate.
@@ -256,25 +257,23 @@ impl State {
         if planted::is(Bug::WorstCandidate) { eligible.next_back() } else { eligible.next() }
     }
 
-    /// Returns the first eligible candidate with this id and, unless it is 0, this session.
-    pub(super) fn find_eligible(&self, id: &str, session: i64) -> Option<&StoredValue<Candidate>> {
+    /// Returns the first eligible candidate that has this id and that `session` selects.
+    pub(super) fn find_eligible(&self, id: &str, session: SessionId) -> Option<&StoredValue<Candidate>> {
         self.candidates.iter().find(|stored| {
             let candidate = &stored.value;
-            candidate.id == id
-                && (session == 0 || candidate.session_id == session)
-                && self.policy.is_eligible(candidate)
+            candidate.id == id && session.selects(candidate.session()) && self.policy.is_eligible(candidate)
         })
     }
 
     /// Returns the target of the switchover in progress if it is still eligible.
     pub(super) fn handover_target(&self) -> Option<&StoredValue<Candidate>> {
         let handover = &self.handover.as_ref()?.value;
-        self.find_eligible(&handover.to_candidate_id, handover.to_session_id)
+        self.find_eligible(&handover.to_candidate_id, handover.session())
     }
 
     /// Returns the report that a final rank after the latest term has.
     pub(super) fn vacancy(&self) -> RankReport {
-        RankReport { ended_epoch: self.epoch(), cluster_id: self.cluster_id }
+        RankReport { ended_epoch: self.epoch().0, cluster_id: self.cluster_id }
     }
 
     /// Returns who has reported a final rank after the latest term.

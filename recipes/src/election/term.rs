@@ -19,6 +19,7 @@ use super::validate;
 use super::{Attempts, Decision, Elections, header, state};
 use crate::attempt::Attempt;
 use crate::check;
+use crate::numbers::{HasEpoch, HasSession, HasToken, Token};
 use crate::primitives::{Failure, NO_LEASE, Primitives};
 use crate::reads::{range_request, read_keys};
 use crate::refusal::Error;
@@ -42,7 +43,7 @@ impl<P: Primitives> Elections<P> {
                 Ok(ElectionProclaimResponse { header: header(revision), outcome: outcome.into() })
             };
 
-            let Some(term) = state.current(request.token) else {
+            let Some(term) = state.current(request.token()) else {
                 return respond(ProclaimOutcome::NotCurrent, state.revision);
             };
             if term.seq >= request.seq {
@@ -67,7 +68,7 @@ impl<P: Primitives> Elections<P> {
     pub(super) async fn mark_stopping(
         &self,
         name: &str,
-        token: i64,
+        token: Token,
     ) -> Result<UpdateCandidateResponse, Error> {
         validate::name(name)?;
         let keys = self.keys(name);
@@ -102,9 +103,9 @@ impl<P: Primitives> Elections<P> {
             Departure::Ended if committed => (ResignOutcome::Resigned, revision),
             Departure::Ended | Departure::NotCurrent => {
                 // The term had already ended, possibly by an earlier attempt of this request.
-                let (ended, read_revision) = self.find_ended_term(&keys, request.token).await?;
+                let (ended, read_revision) = self.find_ended_term(&keys, request.token()).await?;
                 if let Some(leader) = ended.as_ref().and_then(|term| term.leader.as_ref()) {
-                    self.acknowledge(&keys, leader, request.token).await?;
+                    self.acknowledge(&keys, leader, request.token()).await?;
                 }
                 let was_voluntary = ended
                     .is_some_and(|term| matches!(term.end(), End::Resigned | End::Transferred | End::Closed));
@@ -117,8 +118,8 @@ impl<P: Primitives> Elections<P> {
     }
 
     /// Acknowledges the revocation of an ended term, if its leader has no acquisition id.
-    async fn acknowledge(&self, keys: &Keys, leader: &Candidate, token: i64) -> Result<(), Failure> {
-        let (session, owner) = (leader.session_id, None);
+    async fn acknowledge(&self, keys: &Keys, leader: &Candidate, token: Token) -> Result<(), Failure> {
+        let (session, owner) = (leader.session(), None);
         if leader.acquisition_id == 0
             && revocation::acknowledge(&self.primitives, &self.root, session, keys.name(), owner, token)
                 .await?
@@ -131,12 +132,12 @@ impl<P: Primitives> Elections<P> {
     /// Ends a term by force, at an operator's request.
     pub async fn depose(&self, request: &DeposeRequest) -> Result<DeposeResponse, Error> {
         validate::name(&request.name)?;
-        validate::token(request.token)?;
+        validate::token(request.token())?;
         check::note(&request.note)?;
 
         let keys = self.keys(&request.name);
         let rule =
-            |state: &state::State| rules::depose(state, request.token, &request.note, request.skip_delay);
+            |state: &state::State| rules::depose(state, request.token(), &request.note, request.skip_delay);
         let Decision { revision, committed, next, .. } = self.decide(&keys, rule).await?;
 
         // The leader may still block its successor. The response says for how long.
@@ -148,28 +149,32 @@ impl<P: Primitives> Elections<P> {
         }
 
         // The term had already ended, possibly by an earlier attempt of this request.
-        let (ended, revision) = self.find_ended_term(&keys, request.token).await?;
+        let (ended, revision) = self.find_ended_term(&keys, request.token()).await?;
         let was_deposed = ended.is_some_and(|term| term.end() == End::Deposed);
         let outcome = if was_deposed { DeposeOutcome::Deposed } else { DeposeOutcome::NotCurrent };
         Ok(DeposeResponse { header: header(revision), outcome: outcome.into(), next, max_wait_s })
     }
 
     /// Revokes the term of a leader whose session is being killed.
-    pub(crate) async fn revoke_killed(&self, name: &str, token: i64, ended: &Ended) -> Result<(), Error> {
+    pub(crate) async fn revoke_killed(&self, name: &str, token: Token, ended: &Ended) -> Result<(), Error> {
         self.decide(&self.keys(name), |state| rules::kill(state, token, ended)).await.map(|_| ())
     }
 
     /// Returns the recorded term with this token, if it has ended, and the revision of the read.
-    async fn find_ended_term(&self, keys: &Keys, token: i64) -> Result<(Option<ElectionTerm>, i64), Failure> {
+    async fn find_ended_term(
+        &self,
+        keys: &Keys,
+        token: Token,
+    ) -> Result<(Option<ElectionTerm>, i64), Failure> {
         // Terms do not overlap, so the wanted term is the first one that ended after revision
         // `token`.
         let all = range_request(keys.past_terms());
-        let range = RangeRequest { min_mod_revision: token.saturating_add(1), limit: 1, ..all };
+        let range = RangeRequest { min_mod_revision: token.revision().saturating_add(1), limit: 1, ..all };
         let response = self.primitives.range(range).await?;
 
         let revision = response.header.map_or(0, |header| header.revision);
         let found = response.kvs.first().map(state::decode_past_term).transpose()?;
-        Ok((found.filter(|term| term.token == token), revision))
+        Ok((found.filter(|term| term.token() == token), revision))
     }
 }
 
@@ -178,7 +183,7 @@ fn update_term(keys: &Keys, state: &State, term: &ElectionTerm) -> Step {
     let term_revision = state.last.as_ref().map_or(0, |last| last.mod_revision);
     let mut step = Step::default();
     step.require_unchanged(keys.latest_term(), term_revision);
-    step.require_created(keys.leader(term.epoch), term.token);
+    step.require_created(keys.leader(term.epoch()), term.token().revision());
     step.put(keys.latest_term(), term, NO_LEASE);
     step
 }

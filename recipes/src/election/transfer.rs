@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use tenure_proto::tenure::v1::transfer_event::{Phase, Reason};
-use tenure_proto::tenure::v1::{EndedTransfer, Handover, TransferEvent, TransferRequest};
+use tenure_proto::tenure::v1::{ElectionTerm, EndedTransfer, Handover, TransferEvent, TransferRequest};
 
 use super::campaign::changed_keys;
 use super::keys::{KeyRole, Keys};
@@ -12,6 +12,7 @@ use super::rules::{self, TransferStatus, Verdict};
 use super::state;
 use super::validate;
 use super::{Elections, header};
+use crate::numbers::{HasSession, SessionId, Token};
 use crate::primitives::{Change, Changes, Failure, Primitives};
 use crate::reads::read_keys;
 use crate::refusal::Error;
@@ -34,18 +35,18 @@ pub struct TransferProgress<P: Primitives> {
 impl<P: Primitives> Elections<P> {
     /// Returns the sessions of the candidates for which the request would stop the leader, and the revision
     /// of the read. There are none if it would be rejected, or is a repetition.
-    pub async fn transfer_targets(&self, request: &TransferRequest) -> Result<(Vec<i64>, i64), Error> {
+    pub async fn transfer_targets(&self, request: &TransferRequest) -> Result<(Vec<SessionId>, i64), Error> {
         validate::transfer(request)?;
         let state = self.read(&self.keys(&request.name), state::Candidates::All).await?;
 
-        let would_start = |to_session_id: &i64| {
-            let pinned = TransferRequest { to_session_id: *to_session_id, ..request.clone() };
-            [0, *to_session_id].contains(&request.to_session_id)
+        let would_start = |session: &SessionId| {
+            let pinned = TransferRequest { to_session_id: session.0, ..request.clone() };
+            request.session().selects(*session)
                 && matches!(rules::switch_over(&state, &pinned), Verdict::Apply(..))
         };
         // A restarted candidate stands twice until its former session has expired.
         let named = state.candidates.iter().filter(|one| one.value.id == request.to_candidate_id);
-        let mut sessions: Vec<i64> = named.map(|one| one.value.session_id).filter(would_start).collect();
+        let mut sessions: Vec<SessionId> = named.map(|one| one.value.session()).filter(would_start).collect();
         if request.accept_loss || !matches!(rules::switch_over(&state, request), Verdict::Apply(..)) {
             sessions.clear();
         }
@@ -72,8 +73,9 @@ impl<P: Primitives> Elections<P> {
             revision: 0,
         };
 
-        let (status, revision) = progress.request_transfer().await?;
-        progress.begin(status, revision).await?;
+        let rule = if request.accept_loss { rules::accept_loss } else { rules::switch_over };
+        let decision = self.decide(&progress.keys, |state| rule(state, request)).await?;
+        progress.begin(decision.outcome, decision.revision).await?;
         Ok(progress)
     }
 }
@@ -106,14 +108,6 @@ impl<P: Primitives> TransferProgress<P> {
         }
     }
 
-    async fn request_transfer(&self) -> Result<(TransferStatus, i64), Error> {
-        let rule = if self.request.accept_loss { rules::accept_loss } else { rules::switch_over };
-        let decision = self.elections.decide(&self.keys, |state| rule(state, &self.request)).await?;
-
-        let started = decision.next.map(|term| TransferStatus::AlreadyLeader(Box::new(term)));
-        Ok((started.unwrap_or(decision.outcome), decision.revision))
-    }
-
     /// Queues the first event, and starts the watch if the switchover is still in progress.
     async fn begin(&mut self, status: TransferStatus, revision: i64) -> Result<(), Error> {
         self.revision = revision;
@@ -130,9 +124,12 @@ impl<P: Primitives> TransferProgress<P> {
             }
             TransferStatus::AlreadyLeader(term) => {
                 self.finished = true;
-                let epoch = term.epoch;
-                let token = term.token;
+                let ElectionTerm { epoch, token, .. } = *term;
                 TransferEvent { phase: Phase::Committed.into(), epoch, token, ..base }
+            }
+            TransferStatus::Elected(epoch) => {
+                self.finished = true;
+                TransferEvent { phase: Phase::Committed.into(), epoch: epoch.0, token: revision, ..base }
             }
             TransferStatus::Rejected(reason) => {
                 self.finished = true;
@@ -181,7 +178,7 @@ impl<P: Primitives> TransferProgress<P> {
         // The outcome was written in the revision that started the target's term.
         let key = self.keys.transfer(&self.request.transfer_id);
         let (_, [record]) = read_keys(&self.elections.primitives, [&key]).await?;
-        let token = record.map_or(0, |kv| kv.mod_revision);
+        let token = record.map_or(Token::NONE, |kv| Token(kv.mod_revision));
         Ok(outcome_event(ended, token, self.revision))
     }
 
@@ -195,7 +192,7 @@ impl<P: Primitives> TransferProgress<P> {
                 (KeyRole::Transfer(id), Some(kv)) if id == self.request.transfer_id => {
                     self.finished = true;
                     // The successor's token is the revision that ends the switchover.
-                    let token = change.revision;
+                    let token = Token(change.revision);
                     self.ready.push_back(outcome_event(state::decode(kv)?, token, change.revision));
                     return Ok(());
                 }
@@ -214,14 +211,14 @@ impl<P: Primitives> TransferProgress<P> {
 }
 
 /// Builds the final event. Only a successful switchover has an epoch and a token.
-fn outcome_event(ended: EndedTransfer, token: i64, revision: i64) -> TransferEvent {
+fn outcome_event(ended: EndedTransfer, token: Token, revision: i64) -> TransferEvent {
     let succeeded = matches!(ended.phase(), Phase::Committed | Phase::Forced);
     TransferEvent {
         header: header(revision),
         phase: ended.phase,
         reason: ended.reason,
         epoch: if succeeded { ended.epoch } else { 0 },
-        token: if succeeded { token } else { 0 },
+        token: if succeeded { token.0 } else { 0 },
         handover: ended.handover,
     }
 }

@@ -11,6 +11,7 @@ use tenure_proto::tenure::v1::{
 use super::keys::{Keys, Timer};
 use super::stability;
 use super::state::{State, StoredValue};
+use crate::numbers::{Epoch, HasEpoch, HasSession, HasToken};
 use crate::planted::{self, Bug};
 use crate::primitives::NO_LEASE;
 use crate::step::Step;
@@ -76,7 +77,7 @@ impl Transition {
         let brief_since = stability::brief_since(&previous, &state.policy.to_message(), state.unix_ms);
 
         Some(ElectionTerm {
-            epoch: state.epoch() + 1,
+            epoch: state.epoch().next().0,
             value,
             leader: Some(leader),
             start_unix_ms: state.unix_ms,
@@ -109,7 +110,12 @@ impl Transition {
             Some(HandoverChange::Start(handover)) => &handover.transfer_id,
             Some(HandoverChange::End(..)) | None => "",
         };
-        format!("{}/{transfer_id}", state.epoch() + i64::from(self.start.is_some()))
+        format!("{}/{transfer_id}", self.epoch(state))
+    }
+
+    /// Returns the latest epoch after the transition, which is the successor's if it starts a term.
+    fn epoch(&self, state: &State) -> Epoch {
+        if self.start.is_some() { state.epoch().next() } else { state.epoch() }
     }
 
     /// Builds the transaction that performs the transition. `leases` has one lease id per entry of
@@ -158,22 +164,26 @@ impl Transition {
         let leading = state.last_leader().filter(|_| state.has_leader);
         let affected = elected.into_iter().chain(leading);
         for candidate in affected.filter(|candidate| candidate.acquisition_id != 0) {
-            tracking::notify(step, root, candidate.session_id);
+            tracking::notify(step, root, candidate.session());
         }
 
-        let Some(&Candidate { session_id: session, acquisition_id, .. }) = state.last_leader() else {
-            return;
-        };
+        let Some(leader) = state.last_leader() else { return };
+        let acquisition_id = leader.acquisition_id;
         if let Some(revocation) = self.revocation.clone() {
             let blocks = self.open_timers.contains(&Timer::Revocation);
             let barrier = if blocks { keys.timer(Timer::Revocation) } else { Vec::new() };
             let revocation = Some(Revocation { name: keys.name().to_owned(), ..revocation });
-            let record = RevocationRecord { session, acquisition_id, revocation, barrier: barrier.into() };
+            let record = RevocationRecord {
+                session: leader.session_id,
+                acquisition_id,
+                revocation,
+                barrier: barrier.into(),
+            };
             revocation::begin(step, root, &record, None);
         }
         // A revocation's record is removed together with its barrier.
         if self.stopped_timers.contains(&Timer::Revocation) {
-            step.delete(revocation::key(root, session, acquisition_id, keys.name(), None));
+            step.delete(revocation::key(root, leader.session(), acquisition_id, keys.name(), None));
         }
     }
 
@@ -187,11 +197,11 @@ impl Transition {
 
         // A missing leader key needs no compare: creating one also writes the latest term.
         if let Some(term) = state.leading() {
-            step.require_created(keys.leader(term.epoch), term.token);
+            step.require_created(keys.leader(term.epoch()), term.token().revision());
         }
         if let Some(Start { candidate, by_order }) = &self.start {
-            let Candidate { id, session_id, .. } = &candidate.value;
-            step.require_unchanged(keys.candidate(id, *session_id), candidate.mod_revision);
+            let key = keys.candidate(&candidate.value.id, candidate.value.session());
+            step.require_unchanged(key, candidate.mod_revision);
             // A quorum applies from the revision that sets it.
             step.require_unchanged(keys.policy(), state.policy.mod_revision);
             if *by_order && strict_order {
@@ -210,12 +220,12 @@ impl Transition {
     /// `stand_again`, the leader becomes a candidate again.
     fn end_term(&self, keys: &Keys, state: &State, step: &mut Step) {
         let (Some(Ending { end, .. }), Some(record)) = (&self.end, self.latest_term(state)) else { return };
-        step.put(keys.past_term(record.epoch), &record, NO_LEASE);
+        step.put(keys.past_term(record.epoch()), &record, NO_LEASE);
 
         // Trim the history. The first epoch is 1, so there is nothing to delete before it.
-        let oldest_kept = record.epoch + 1 - state.policy.history_terms;
-        if oldest_kept > 1 {
-            step.delete_range((keys.past_term(0), keys.past_term(oldest_kept)));
+        let oldest_kept = record.epoch().next().back(state.policy.history_terms);
+        if oldest_kept > Epoch(1) {
+            step.delete_range((keys.past_term(Epoch::NONE), keys.past_term(oldest_kept)));
         }
 
         // If there is a successor, `start_term` writes this key, and a transaction may write a key
@@ -224,7 +234,7 @@ impl Transition {
             step.put(keys.latest_term(), &record, NO_LEASE);
         }
         if state.has_leader {
-            step.delete(keys.leader(record.epoch));
+            step.delete(keys.leader(record.epoch()));
         }
 
         // An untracked leader learns of its deposition from this key.
@@ -232,7 +242,7 @@ impl Transition {
             && let Some(leader) = &record.leader
             && leader.acquisition_id == 0
         {
-            step.put(keys.deposed(&leader.id, leader.session_id), &record, leader.session_id);
+            step.put(keys.deposed(&leader.id, leader.session()), &record, leader.session().lease());
         }
 
         // This is a new candidacy, so its update sequence and its place in the queue start afresh.
@@ -241,7 +251,11 @@ impl Transition {
         {
             let candidate =
                 Candidate { seq: 0, since_revision: 0, since_unix_ms: state.unix_ms, report: None, ..leader };
-            step.put(keys.candidate(&candidate.id, candidate.session_id), &candidate, candidate.session_id);
+            step.put(
+                keys.candidate(&candidate.id, candidate.session()),
+                &candidate,
+                candidate.session().lease(),
+            );
         }
     }
 
@@ -249,8 +263,8 @@ impl Transition {
     fn start_term(&self, keys: &Keys, state: &State, step: &mut Step) {
         let Some(term) = self.next_term(state) else { return };
         let Some(leader) = &term.leader else { return };
-        step.delete(keys.candidate(&leader.id, leader.session_id));
-        step.put(keys.leader(term.epoch), leader, leader.session_id);
+        step.delete(keys.candidate(&leader.id, leader.session()));
+        step.put(keys.leader(term.epoch()), leader, leader.session().lease());
         step.put(keys.latest_term(), &term, NO_LEASE);
     }
 
@@ -265,8 +279,7 @@ impl Transition {
                 let record = EndedTransfer {
                     phase: (*phase).into(),
                     reason: (*reason).into(),
-                    // This is the successor's epoch if the transition starts a term.
-                    epoch: state.epoch() + i64::from(self.start.is_some()),
+                    epoch: self.epoch(state).0,
                     handover: Some(handover.value.clone()),
                 };
                 step.put(keys.transfer(&handover.value.transfer_id), &record, NO_LEASE);

@@ -8,6 +8,7 @@ use tenure_proto::tenure::v1::{
 };
 
 use crate::check;
+use crate::numbers::{HasSession, HasToken, SessionId, Token};
 use crate::refusal::{Reason, Refusal};
 
 /// Maximum number of candidates per election. All of them are read to choose a leader.
@@ -29,14 +30,14 @@ pub(super) fn new_name(name: &str) -> Result<(), Refusal> {
     check::printable(Reason::NameInvalid, "the election name", name)
 }
 
-pub(super) fn candidate(name: &str, id: &str, session: i64) -> Result<(), Refusal> {
+pub(super) fn candidate(name: &str, id: &str, session: SessionId) -> Result<(), Refusal> {
     check::name("election", name)?;
     check::id("candidate", id)?;
     check::session(session)
 }
 
 pub(super) fn campaign(request: &CampaignRequest) -> Result<(), Refusal> {
-    candidate(&request.name, &request.candidate_id, request.session_id)?;
+    candidate(&request.name, &request.candidate_id, request.session())?;
     new_name(&request.name)?;
     check::printable(Reason::IdInvalid, "the candidate id", &request.candidate_id)?;
     check::labels(&request.labels)?;
@@ -45,7 +46,7 @@ pub(super) fn campaign(request: &CampaignRequest) -> Result<(), Refusal> {
 }
 
 pub(super) fn update(request: &UpdateCandidateRequest) -> Result<(), Refusal> {
-    candidate(&request.name, &request.candidate_id, request.session_id)?;
+    candidate(&request.name, &request.candidate_id, request.session())?;
     check::labels(&request.labels)?;
     check::printable_labels(&request.labels)?;
     check_value(request.value())?;
@@ -60,14 +61,14 @@ pub(super) fn update(request: &UpdateCandidateRequest) -> Result<(), Refusal> {
 
 pub(super) fn proclaim(request: &ElectionProclaimRequest) -> Result<(), Refusal> {
     name(&request.name)?;
-    token(request.token)?;
+    token(request.token())?;
     check_value(&request.value)?;
     check_seq(request.seq)
 }
 
 pub(super) fn resign(request: &ElectionResignRequest) -> Result<(), Refusal> {
     name(&request.name)?;
-    token(request.token)?;
+    token(request.token())?;
     check::optional_id("successor", &request.successor_id)?;
     check::note(&request.note)
 }
@@ -86,8 +87,8 @@ pub(super) fn transfer(request: &TransferRequest) -> Result<(), Refusal> {
     check_range("deadline_s", request.deadline_s, PAUSE_S_MAX)
 }
 
-pub(super) fn token(token: i64) -> Result<(), Refusal> {
-    if token > 0 {
+pub(super) fn token(token: Token) -> Result<(), Refusal> {
+    if token > Token::NONE {
         return Ok(());
     }
     let text = format!("token must be positive, got {token}; use the token of the leader's term");

@@ -15,6 +15,7 @@ use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::mvccpb::event::EventType;
 
 use crate::guard;
+use crate::numbers::Token;
 use crate::primitives::{Change, Changes, Failure, Primitives};
 use crate::step::{Step, txn_with_retry};
 
@@ -73,7 +74,7 @@ pub async fn enqueue<P: Primitives>(
     let read_entry = RangeRequest { key: key.clone(), ..RangeRequest::default() };
     // A creation revision of 0 means that the key does not exist.
     let txn = TxnRequest {
-        compare: vec![guard::compare(&key, 0)],
+        compare: vec![guard::compare(&key, Token::NONE)],
         success: vec![op(Request::RequestPut(put)), op(Request::RequestRange(last_two))],
         failure: vec![op(Request::RequestRange(read_entry))],
     };
@@ -196,7 +197,7 @@ async fn read_position<P: Primitives>(
     // With a read in both branches, the transaction is linearizable whichever one runs.
     let read_entry = RangeRequest { key: key.clone(), count_only: true, ..RangeRequest::default() };
     let txn = TxnRequest {
-        compare: vec![guard::compare(key, create_revision)],
+        compare: vec![guard::compare(key, Token(create_revision))],
         success: vec![op(Request::RequestRange(predecessor))],
         failure: vec![op(Request::RequestRange(read_entry))],
     };

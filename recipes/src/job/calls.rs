@@ -8,6 +8,7 @@ use tenure_proto::tenure::v1::check_job_response::Outcome;
 use super::slot::{Claim, Runner, Slot};
 use crate::key::Root;
 use crate::lock;
+use crate::numbers::HasToken;
 use crate::primitives::{Failure, NO_LEASE, Primitives};
 use crate::reads::{Freshness, Reads};
 use crate::refusal::{Error, Reason, Refusal};
@@ -40,7 +41,7 @@ pub async fn inspect<P: Primitives>(
     for _ in 0..ATTEMPTS_MAX {
         let (Some(run), mod_revision) = read(primitives, name).await? else { return Ok(None) };
         let is_interrupted = run.state == RunState::Started
-            && !lock::check(primitives, root, name, run.token, None).await?.current;
+            && !lock::check(primitives, root, name, run.token(), None).await?.current;
 
         // The job may have finished and released its lock between the two reads.
         if !is_interrupted || read(primitives, name).await?.1 == mod_revision {
@@ -92,7 +93,7 @@ pub async fn start<P: Primitives>(
             Claim::Recorded(run) => return Ok(Start::Started(run)),
             Claim::Done(run) => {
                 let warning = slot.check_skip(name, &run)?;
-                let is_interrupted = run.state == RunState::Started && run.token != runner.token;
+                let is_interrupted = run.state == RunState::Started && run.token() != runner.token;
                 return Ok(Start::Skipped { by: Latest { run, is_interrupted }, warning });
             }
         };
@@ -114,16 +115,17 @@ pub async fn finish<P: Primitives>(
     request: &FinishJobRequest,
     unix_ms: i64,
 ) -> Result<Record, Error> {
-    let FinishJobRequest { name, token, exit_code, error } = request;
+    let FinishJobRequest { name, exit_code, error, .. } = request;
+    let token = request.token();
 
     for _ in 0..ATTEMPTS_MAX {
         let (last, mod_revision) = read(primitives, name).await?;
-        let own = match last.filter(|run| run.token == *token) {
+        let own = match last.filter(|run| run.token() == token) {
             Some(run) if run.state != RunState::Started => return Ok(run),
             own => own,
         };
 
-        let guarded = lock::require_exclusive(primitives, root, name, *token).await?;
+        let guarded = lock::require_exclusive(primitives, root, name, token).await?;
         let Some(run) = own else {
             let text =
                 format!("job {name:?} has no run with token {token}: it was not started, or was reset");

@@ -10,6 +10,7 @@ use tenure_proto::job::{Record, RunState, check_slot};
 
 use super::due::GRACE_S;
 use super::period::{Zone, format_time};
+use crate::numbers::{HasToken, Token};
 use crate::planted::{self, Bug};
 use crate::refusal::{Reason, Refusal};
 
@@ -44,7 +45,7 @@ pub struct Slot {
 pub struct Runner {
     pub host: String,
     pub pid: i64,
-    pub token: i64,
+    pub token: Token,
     pub unix_ms: i64,
 }
 
@@ -189,7 +190,7 @@ impl Slot {
     pub fn claim(&self, last: Option<Record>, runner: &Runner) -> Claim {
         match last {
             // A grant makes one attempt, so a late copy of its request cannot undo its result.
-            Some(run) if (run.token, run.slot) == (runner.token, self.start) => match run.state {
+            Some(run) if (run.token(), run.slot) == (runner.token, self.start) => match run.state {
                 RunState::Started => Claim::Recorded(run),
                 RunState::Succeeded | RunState::Failed => Claim::Done(run),
             },
@@ -209,7 +210,7 @@ impl Slot {
             period_s: self.period_s,
             host: runner.host.clone(),
             pid: runner.pid,
-            token: runner.token,
+            token: runner.token.0,
             attempt: attempts.saturating_add(1),
             started_unix_ms: runner.unix_ms,
             state: RunState::Started,

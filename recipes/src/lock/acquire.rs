@@ -20,6 +20,7 @@ use super::request::{LockRequest, admits, settle_capacity};
 use super::{ATTEMPTS_MAX, contention_error};
 use crate::attempt::Attempt;
 use crate::key::Root;
+use crate::numbers::Token;
 use crate::planted::{self, Bug};
 use crate::primitives::{Failure, NO_LEASE, Primitives};
 use crate::reads::{Freshness, Reads};
@@ -390,7 +391,7 @@ impl<P: Primitives> Call<'_, P> {
 
         let result = self.turns.run(plan.finish(), self.primitives).await;
         Ok(committed_revision(result, request)?.map(|revision| {
-            let grant = |spec| grant_message(self.root, &request.owner, spec, ORIGINAL, revision);
+            let grant = |spec| grant_message(self.root, &request.owner, spec, ORIGINAL, Token(revision));
             Acquired::Granted { grants: request.locks.iter().map(grant).collect(), revision }
         }))
     }
@@ -504,8 +505,8 @@ impl<P: Primitives> Call<'_, P> {
                 step.require_absent(keys.holder(owner, upgraded));
             }
             step.require_absent(keys.place(owner));
-            step.put(keys.place(owner), &position, owner.session);
-            step.put(keys.queued(&number, owner), &queued, owner.session);
+            step.put(keys.place(owner), &position, owner.session.lease());
+            step.put(keys.queued(&number, owner), &queued, owner.session.lease());
         }
 
         let result = match urgency {

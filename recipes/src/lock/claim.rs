@@ -8,6 +8,7 @@ use super::records::QueueEntry;
 use super::{ATTEMPTS_MAX, contention_error};
 use crate::guard;
 use crate::key::Root;
+use crate::numbers::Token;
 use crate::primitives::{Failure, Primitives};
 use crate::reads::{Freshness, ReadResults, Reads, decode};
 
@@ -106,9 +107,8 @@ fn take_grant(owner: &Owner, found: &mut ReadResults) -> Result<Option<Grant>, F
     let mut held = None;
     for upgraded in [ORIGINAL, UPGRADED] {
         if let Some(kv) = found.take_one() {
-            let owner = owner.clone();
-            let token = kv.create_revision;
-            held = Some(Grant { owner, upgraded, token, holding: decode(&kv)? });
+            held =
+                Some(Grant { owner: owner.clone(), upgraded, token: Token::of(&kv), holding: decode(&kv)? });
         }
     }
     Ok(held)
@@ -120,14 +120,14 @@ pub(super) fn grant_message(
     owner: &Owner,
     spec: &LockSpec,
     upgraded: bool,
-    token: i64,
+    token: Token,
 ) -> LockGrant {
     let key = Keys::new(root, &spec.name).holder(owner, upgraded);
     LockGrant {
         name: spec.name.clone(),
         mode: spec.mode,
         permits: spec.permits,
-        token,
+        token: token.0,
         guard: Some(guard::of(&key, token)),
     }
 }

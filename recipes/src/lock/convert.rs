@@ -12,6 +12,7 @@ use super::{ATTEMPTS_MAX, contention_error, reconcile};
 use crate::attempt::Attempt;
 use crate::check;
 use crate::key::Root;
+use crate::numbers::Token;
 use crate::primitives::{Failure, Primitives};
 use crate::reads::Freshness;
 use crate::refusal::{Error, Reason, Refusal};
@@ -33,7 +34,7 @@ pub async fn convert<P: Primitives>(
     primitives: &P,
     root: &Root,
     name: &str,
-    token: i64,
+    token: Token,
     mode: LockMode,
     owner: Option<&Owner>,
     unix_ms: i64,
@@ -60,7 +61,7 @@ struct Conversion<'a, P> {
     primitives: &'a P,
     root: &'a Root,
     name: &'a str,
-    token: i64,
+    token: Token,
     mode: LockMode,
     owner: Option<&'a Owner>,
     unix_ms: i64,
@@ -142,8 +143,7 @@ impl<P: Primitives> Conversion<'_, P> {
         freshness: Freshness,
     ) -> Result<Option<Grant>, Failure> {
         let Conversion { primitives, root, name, token, .. } = *self;
-        let exclusive =
-            stored.record.exclusive.as_ref().map(|id| Owner { session: id.session, id: id.owner.clone() });
+        let exclusive = stored.record.exclusive.as_ref().map(Owner::from);
         let owner = self.owner.or(exclusive.as_ref());
 
         let exact_match = find_by_token(primitives, root, name, token, owner, freshness).await?;
@@ -155,7 +155,7 @@ impl<P: Primitives> Conversion<'_, P> {
         // from before the upgrade. A grant that was never upgraded stores 0 in its place.
         let any_token = None;
         let grants = find(primitives, root, name, any_token, owner, freshness).await?;
-        Ok(grants.into_iter().rfind(|held| token != 0 && held.holding.converted_from == token))
+        Ok(grants.into_iter().rfind(|held| token != Token::NONE && held.holding.converted_from == token.0))
     }
 
     /// Builds the transaction that converts `held`. Also returns whether the lock must be
@@ -175,7 +175,7 @@ impl<P: Primitives> Conversion<'_, P> {
         // An upgrade moves the grant to the owner's other holder key, to get a new token.
         if mode == LockMode::Exclusive {
             let spec = LockSpec { name: name.to_owned(), mode: mode.into(), ..LockSpec::default() };
-            let template = LockHolding { converted_from: held.token, ..held.holding.clone() };
+            let template = LockHolding { converted_from: held.token.0, ..held.holding.clone() };
             plan.release(name, held);
             plan.write_grant(&held.owner, &spec, template, &held.holding.labels, !held.upgraded);
             let needs_reconcile = false;
@@ -185,7 +185,7 @@ impl<P: Primitives> Conversion<'_, P> {
         // A downgrade keeps the key, and may admit shared waiters.
         let holding = LockHolding { mode: mode.into(), ..held.holding.clone() };
         let key = Keys::new(root, name).holder(&held.owner, held.upgraded);
-        plan.step().require_created(key.clone(), held.token);
+        plan.step().require_created(key.clone(), held.token.revision());
         plan.step().rewrite(key, &holding);
         // Count the holder as shared instead. Neither mode has permits or a capacity.
         plan.remove_holder(name, &held.owner, LockMode::Exclusive, 0);

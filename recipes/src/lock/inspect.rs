@@ -11,6 +11,7 @@ use super::keys::{Keys, ORIGINAL, Owner, Part, UPGRADED, part};
 use super::records::{QueueEntry, StoredRecord, decode_policy};
 use crate::check;
 use crate::key::Root;
+use crate::numbers::{HasSession, HasToken, Token};
 use crate::primitives::{Failure, Primitives};
 use crate::reads::{Freshness, Reads, decode};
 use crate::refusal::Error;
@@ -68,7 +69,8 @@ pub async fn inspect<P: Primitives>(
 /// Sets each holder's remaining and granted TTL. They are not stored in keys, so each holder takes
 /// a lease lookup. They stay unknown if the session has ended.
 async fn fill_lease_times<P: Primitives>(primitives: &P, holders: &mut [LockHolder]) -> Result<(), Failure> {
-    let lookups: Vec<_> = holders.iter().map(|holder| primitives.time_to_live(holder.session_id)).collect();
+    let lookups: Vec<_> =
+        holders.iter().map(|holder| primitives.time_to_live(holder.session().lease())).collect();
     let times: Vec<_> = stream::iter(lookups).buffered(LOOKUPS_AT_ONCE).try_collect().await?;
     for (holder, ttl) in holders.iter_mut().zip(times) {
         if let Some(ttl) = ttl {
@@ -88,9 +90,9 @@ async fn fill_blocking_times<P: Primitives>(
     lock: &mut LockSummary,
 ) -> Result<(), Failure> {
     for holder in &mut lock.revoked {
-        let owner = Owner { session: holder.session_id, id: holder.owner_id.clone() };
+        let owner = Owner::from(&*holder);
         holder.remaining_s =
-            super::revocation_wait_s(primitives, root, name, holder.token, Some(&owner)).await?;
+            super::revocation_wait_s(primitives, root, name, holder.token(), Some(&owner)).await?;
     }
 
     if let Some(delay) = &mut lock.delay {
@@ -181,7 +183,7 @@ async fn read_holders<P: Primitives>(
     // The record names an exclusive holder. Other holders are found by listing their keys.
     let reads = match &record.exclusive {
         Some(id) => {
-            let owner = Owner { session: id.session, id: id.owner.clone() };
+            let owner = Owner::from(id);
             Reads::default().key(keys.holder(&owner, id.upgraded))
         }
         None if record.holders == 0 => return Ok(Vec::new()),
@@ -191,7 +193,7 @@ async fn read_holders<P: Primitives>(
     let found = reads.run(primitives, freshness).await?;
     let kvs = found.into_kvs().take(limit as usize);
     let mut holders = kvs.map(|kv| decode_holder(root, &kv)).collect::<Result<Vec<_>, _>>()?;
-    holders.sort_by_key(|holder| holder.token);
+    holders.sort_by_key(|holder| holder.token());
     Ok(holders)
 }
 
@@ -202,17 +204,17 @@ pub(super) fn decode_holder(root: &Root, kv: &KeyValue) -> Result<LockHolder, Fa
         Some((_, Part::Holder { owner, .. })) => owner,
         _ => Owner::default(),
     };
-    Ok(describe_holder(owner, kv.create_revision, holding))
+    Ok(describe_holder(owner, Token::of(kv), holding))
 }
 
 /// Builds the API message for a holder. The lease times are unknown without a lease lookup.
-pub(super) fn describe_holder(owner: Owner, token: i64, holding: LockHolding) -> LockHolder {
+pub(super) fn describe_holder(owner: Owner, token: Token, holding: LockHolding) -> LockHolder {
     LockHolder {
-        session_id: owner.session,
+        session_id: owner.session.0,
         owner_id: owner.id,
         mode: holding.mode,
         permits: holding.permits,
-        token,
+        token: token.0,
         labels: holding.labels,
         since_unix_ms: holding.since_unix_ms,
         remaining_s: UNKNOWN_S,
@@ -224,5 +226,5 @@ pub(super) fn describe_holder(owner: Owner, token: i64, holding: LockHolding) ->
 fn decode_waiter(root: &Root, kv: &KeyValue) -> Result<LockWaiter, Failure> {
     let QueueEntry { owner, queued, .. } = QueueEntry::decode(root, kv)?;
     let LockQueued { locks, labels, since_unix_ms, .. } = queued;
-    Ok(LockWaiter { session_id: owner.session, owner_id: owner.id, locks, labels, since_unix_ms })
+    Ok(LockWaiter { session_id: owner.session.0, owner_id: owner.id, locks, labels, since_unix_ms })
 }

@@ -13,6 +13,7 @@ use tenure_proto::tenure::v1::{LockHolder, LockRecord, LockSummary};
 use super::inspect::{SUMMARY_HOLDERS_MAX, base_summary, decode_holder, summary};
 use super::keys::{KIND, Owner, Part, part};
 use crate::key::Root;
+use crate::numbers::Token;
 use crate::pager::Pager;
 use crate::primitives::{Change, Failure, Primitives};
 use crate::reads::{Freshness, Reads, decode, range_request};
@@ -35,9 +36,9 @@ pub struct Overview {
 pub(crate) struct Lock {
     record: Option<LockRecord>,
     /// The holders by token, as in a summary, then by owner and by whether the key is that of an upgrade.
-    holders: Map<(i64, Owner, bool), LockHolder>,
+    holders: Map<(Token, Owner, bool), LockHolder>,
     /// The token of each holder key, which the event of its deletion lacks.
-    tokens: Map<(Owner, bool), i64>,
+    tokens: Map<(Owner, bool), Token>,
     revoked: Map<Owner, LockHolder>,
     waiters: Set<Vec<u8>>,
 }
@@ -187,9 +188,8 @@ impl Overview {
                 lock.revoked.insert_mut(owner, decode(kv)?);
             }
             Part::Holder { owner, upgraded } => {
-                lock.holders
-                    .insert_mut((kv.create_revision, owner.clone(), upgraded), decode_holder(root, kv)?);
-                lock.tokens.insert_mut((owner, upgraded), kv.create_revision);
+                lock.holders.insert_mut((Token::of(kv), owner.clone(), upgraded), decode_holder(root, kv)?);
+                lock.tokens.insert_mut((owner, upgraded), Token::of(kv));
             }
             Part::Queued { .. } => {
                 lock.waiters.insert_mut(kv.key.to_vec());

@@ -2,25 +2,40 @@
 
 pub use crate::key::hexadecimal;
 
-use crate::key::{Hexadecimal, Root};
+use tenure_proto::tenure::v1::{LockHolder, LockHolderId};
+
+use crate::key::Root;
+use crate::numbers::{HasSession, SessionId};
 
 /// Identity of an acquisition: a session, and an id that the client chose within it.
 ///
 /// Beside a token, an owner may be incomplete: session 0 or an empty id then matches any.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Owner {
-    pub session: i64,
+    pub session: SessionId,
     pub id: String,
 }
 
 impl Owner {
     pub(super) fn is_complete(&self) -> bool {
-        self.session != 0 && !self.id.is_empty()
+        self.session != SessionId::NONE && !self.id.is_empty()
     }
 
     /// Returns whether a holder agrees with each field that is set.
-    pub(super) fn matches(&self, session: i64, id: &str) -> bool {
-        (self.session == 0 || self.session == session) && (self.id.is_empty() || self.id == id)
+    pub(super) fn matches(&self, holder: &Owner) -> bool {
+        self.session.selects(holder.session) && (self.id.is_empty() || self.id == holder.id)
+    }
+}
+
+impl From<&LockHolderId> for Owner {
+    fn from(holder: &LockHolderId) -> Owner {
+        Owner { session: holder.session(), id: holder.owner.clone() }
+    }
+}
+
+impl From<&LockHolder> for Owner {
+    fn from(holder: &LockHolder) -> Owner {
+        Owner { session: holder.session(), id: holder.owner_id.clone() }
     }
 }
 
@@ -113,7 +128,7 @@ impl<'a> Keys<'a> {
     }
 
     pub fn queued(&self, number: &str, owner: &Owner) -> Vec<u8> {
-        self.root.key(&[KIND, self.name, "queue", number, Hexadecimal::of(owner.session).as_str(), &owner.id])
+        self.root.key(&[KIND, self.name, "queue", number, owner.session.segment().as_str(), &owner.id])
     }
 
     /// Returns the key prefix of the waiters at queue position `number`.
@@ -136,7 +151,7 @@ impl<'a> Keys<'a> {
     }
 
     fn owner_key(&self, kind: &str, owner: &Owner) -> Vec<u8> {
-        self.root.key(&[KIND, self.name, kind, Hexadecimal::of(owner.session).as_str(), &owner.id])
+        self.root.key(&[KIND, self.name, kind, owner.session.segment().as_str(), &owner.id])
     }
 }
 
@@ -171,8 +186,7 @@ impl Part {
 }
 
 fn parse_owner(session: &str, id: &str) -> Option<Owner> {
-    let session = u64::from_str_radix(session, 16).ok()?;
-    Some(Owner { session: session.cast_signed(), id: id.to_owned() })
+    Some(Owner { session: SessionId::from_segment(session)?, id: id.to_owned() })
 }
 
 #[cfg(test)]
@@ -185,7 +199,7 @@ mod tests {
     fn keys_parse_back_to_their_roles() {
         let root = Root::server();
         let keys = Keys::new(&root, "jobs/nightly");
-        let owner = Owner { session: -7, id: "a/b%".into() };
+        let owner = Owner { session: SessionId(-7), id: "a/b%".into() };
         let number = hexadecimal(812);
         let queued = Part::Queued { number: number.clone(), owner: owner.clone() };
 
@@ -212,7 +226,7 @@ mod tests {
     fn queue_keys_sort_by_number() {
         let root = Root::server();
         let keys = Keys::new(&root, "a");
-        let owner = Owner { session: 1, id: "x".into() };
+        let owner = Owner { session: SessionId(1), id: "x".into() };
         let key = |number: i64| keys.queued(&hexadecimal(number), &owner);
         let (from, to) = keys.queue_from(&hexadecimal(16));
 

@@ -13,6 +13,7 @@ use super::wait::Waited;
 use super::{ATTEMPTS_MAX, contention_error, reconcile, reconcile_after};
 use crate::check;
 use crate::key::Root;
+use crate::numbers::{HasToken, Token};
 use crate::primitives::{Failure, Primitives};
 use crate::reads::{Freshness, Reads, decode};
 use crate::refusal::Error;
@@ -26,7 +27,7 @@ pub async fn release<P: Primitives>(
     primitives: &P,
     root: &Root,
     name: &str,
-    token: i64,
+    token: Token,
     owner: Option<&Owner>,
     unix_ms: i64,
 ) -> Result<Option<i64>, Error> {
@@ -42,7 +43,7 @@ pub async fn release_tracked<P: Primitives>(
     primitives: &P,
     root: &Root,
     name: &str,
-    token: i64,
+    token: Token,
     owner: Option<&Owner>,
     acquisition_id: i64,
     unix_ms: i64,
@@ -87,7 +88,7 @@ async fn leave_one<P: Primitives>(
             // Any earlier attempt found a grant or a waiter, or it would have returned here.
             Claim::Nothing | Claim::Mixed => return Ok(attempt > 0),
             Claim::Held(held) => {
-                let token = held.first().map_or(0, |held| held.token);
+                let token = held.first().map_or(Token::NONE, |held| held.token);
                 release(primitives, root, name, token, Some(owner), unix_ms).await?;
             }
             Claim::Waiting(waiter) => {
@@ -149,7 +150,7 @@ struct Call<'a, P> {
     primitives: &'a P,
     root: &'a Root,
     name: &'a str,
-    token: i64,
+    token: Token,
     owner: Option<&'a Owner>,
     acquisition_id: i64,
     unix_ms: i64,
@@ -180,7 +181,8 @@ impl<P: Primitives> Call<'_, P> {
                 return Ok(maybe_committed.then_some(revision));
             };
 
-            // A downgrade keeps the token, so only the record's revision proves that a grant is exclusive.
+            // A shared holder plans with the record that earlier turns are about to write. An exclusive
+            // one must compare the stored record's revision instead, because a downgrade keeps the token.
             if held.holding.mode() != LockMode::Exclusive {
                 stored.anticipate(&turns);
             }
@@ -209,7 +211,7 @@ impl<P: Primitives> Call<'_, P> {
         let Call { primitives, root, name, token, owner, unix_ms, .. } = *self;
         let barrier = find_barrier(primitives, &self.keys(), token, owner).await?;
         let holder: Option<LockHolder> = barrier.as_ref().map(decode).transpose()?;
-        let holder = holder.map(|holder| Owner { session: holder.session_id, id: holder.owner_id });
+        let holder = holder.as_ref().map(Owner::from);
 
         // With `skip_delay`, there is no barrier, and only the caller can name the owner.
         let Some(owner) = holder.as_ref().or(owner) else { return Ok(()) };
@@ -252,13 +254,13 @@ impl<P: Primitives> Call<'_, P> {
             return find_by_token(self.primitives, self.root, self.name, self.token, self.owner, freshness)
                 .await;
         };
-        let owner = Owner { session: id.session, id: id.owner.clone() };
-        if self.owner.is_some_and(|requested| !requested.matches(owner.session, &owner.id)) {
+        let owner = Owner::from(id);
+        if self.owner.is_some_and(|requested| !requested.matches(&owner)) {
             return Ok(None);
         }
 
         // The transaction cannot verify token 0, which is the creation revision of a missing key.
-        let holding = if optimistic && self.token != 0 {
+        let holding = if optimistic && self.token != Token::NONE {
             LockHolding {
                 mode: LockMode::Exclusive.into(),
                 acquisition_id: id.acquisition_id,
@@ -267,7 +269,7 @@ impl<P: Primitives> Call<'_, P> {
         } else {
             let key = self.keys().holder(&owner, id.upgraded);
             let mut found = Reads::default().key(key).run(self.primitives, freshness).await?;
-            let Some(kv) = found.take_one().filter(|kv| kv.create_revision == self.token) else {
+            let Some(kv) = found.take_one().filter(|kv| Token::of(kv) == self.token) else {
                 return Ok(None);
             };
             decode(&kv)?
@@ -287,7 +289,7 @@ pub(super) async fn find_by_token<P: Primitives>(
     primitives: &P,
     root: &Root,
     name: &str,
-    token: i64,
+    token: Token,
     owner: Option<&Owner>,
     freshness: Freshness,
 ) -> Result<Option<Grant>, Failure> {
@@ -308,12 +310,12 @@ pub(super) async fn find<P: Primitives>(
     primitives: &P,
     root: &Root,
     name: &str,
-    token: Option<i64>,
+    token: Option<Token>,
     owner: Option<&Owner>,
     freshness: Freshness,
 ) -> Result<Vec<Grant>, Failure> {
     // The store filters in its index, without loading other holders. 0 means no bound.
-    let created = token.unwrap_or(0);
+    let created = token.map_or(0, Token::revision);
     let filter = RangeRequest {
         min_create_revision: created,
         max_create_revision: created,
@@ -333,9 +335,9 @@ pub(super) async fn find<P: Primitives>(
     let mut holders = Vec::new();
     for kv in found.into_kvs() {
         if let Some((_, Part::Holder { owner: holder, upgraded })) = part(root, &kv.key)
-            && owner.is_none_or(|owner| owner.matches(holder.session, &holder.id))
+            && owner.is_none_or(|owner| owner.matches(&holder))
         {
-            let held = Grant { owner: holder, upgraded, token: kv.create_revision, holding: decode(&kv)? };
+            let held = Grant { owner: holder, upgraded, token: Token::of(&kv), holding: decode(&kv)? };
             if token.is_none_or(|token| held.token == token) {
                 holders.push(held);
             }
@@ -413,7 +415,7 @@ pub(super) async fn remove_waiter<P: Primitives>(
 pub(super) async fn find_barrier<P: Primitives>(
     primitives: &P,
     keys: &Keys<'_>,
-    token: i64,
+    token: Token,
     owner: Option<&Owner>,
 ) -> Result<Option<KeyValue>, Failure> {
     let reads = match owner.filter(|owner| owner.is_complete()) {
@@ -424,9 +426,7 @@ pub(super) async fn find_barrier<P: Primitives>(
     let mut found = reads.run(primitives, Freshness::Serializable).await?;
     for kv in found.take() {
         let holder: LockHolder = decode(&kv)?;
-        if holder.token == token
-            && owner.is_none_or(|owner| owner.matches(holder.session_id, &holder.owner_id))
-        {
+        if holder.token() == token && owner.is_none_or(|owner| owner.matches(&Owner::from(&holder))) {
             return Ok(Some(kv));
         }
     }

@@ -64,7 +64,7 @@ impl Suspects {
             if !is_overdue(primitives, root, name, record, freshness).await? {
                 return Ok(Vec::new());
             }
-            let owner = Owner { session: id.session, id: id.owner.clone() };
+            let owner = Owner::from(id);
             let mark = LockMark { permits: 0, delay_s: record.delay_s, upgraded: id.upgraded };
             return Ok(vec![LostHolder { owner, mark, mode: LockMode::Exclusive }]);
         }

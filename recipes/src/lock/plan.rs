@@ -35,6 +35,7 @@ use super::keys::{Keys, ORIGINAL, Owner};
 use super::records::{QueueEntry, StoredRecord, encode_holding, is_only_counted, read_waiters};
 use super::request::{admits, exceeds_capacity};
 use crate::key::{Root, key_after};
+use crate::numbers::Token;
 use crate::planted::{self, Bug};
 use crate::primitives::{Failure, NO_LEASE, Primitives};
 use crate::reads::Freshness;
@@ -84,7 +85,7 @@ pub struct Grant {
     pub owner: Owner,
     /// Selects one of the owner's two holder keys. Toggles with each upgrade.
     pub upgraded: bool,
-    pub token: i64,
+    pub token: Token,
     pub holding: LockHolding,
 }
 
@@ -93,7 +94,7 @@ impl Grant {
     /// The new key's creation revision becomes the token.
     pub fn switch_holder_key(&mut self, revision: i64) {
         self.upgraded = !self.upgraded;
-        self.token = revision;
+        self.token = Token(revision);
     }
 }
 
@@ -169,7 +170,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
     /// record.
     pub fn delete_holder_key(&mut self, name: &str, held: &Grant) {
         let holder = Bytes::from(Keys::new(self.root, name).holder(&held.owner, held.upgraded));
-        self.step.require_created(holder.clone(), held.token);
+        self.step.require_created(holder.clone(), held.token.revision());
         self.step.delete(holder);
     }
 
@@ -215,7 +216,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
         let key = Keys::new(self.root, &spec.name).holder(owner, upgraded);
         let holding =
             LockHolding { mode: spec.mode, permits: spec.permits, labels: BTreeMap::new(), ..template };
-        self.step.put_bytes(key, encode_holding(&holding, labels), owner.session);
+        self.step.put_bytes(key, encode_holding(&holding, labels), owner.session.lease());
         self.add_holder(&spec.name, owner, &holding, spec.capacity, upgraded);
     }
 
@@ -239,7 +240,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
         record.mode = holding.mode;
         match holding.mode() {
             LockMode::Exclusive => {
-                let session = owner.session;
+                let session = owner.session.0;
                 let owner = owner.id.clone();
                 record.exclusive =
                     Some(LockHolderId { session, owner, upgraded, acquisition_id: holding.acquisition_id });

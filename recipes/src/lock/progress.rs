@@ -11,6 +11,7 @@ use super::keys::{Keys, Owner};
 use super::plan::Grant;
 use crate::check;
 use crate::key::Root;
+use crate::numbers::{HasToken, Token};
 use crate::primitives::{Changes, Failure, Primitives};
 use crate::reads::{Freshness, Reads, decode};
 use crate::refusal::Error;
@@ -193,12 +194,11 @@ impl<P: Primitives> AcquireProgress<P> {
         previous: Option<State<P>>,
         freshness: Freshness,
     ) -> Result<Ended, Failure> {
-        // The token is 0 unless a grant was observed.
         let token = match previous {
-            None | Some(State::Unread(_) | State::Waiting { .. } | State::Finished) => 0,
+            None | Some(State::Unread(_) | State::Waiting { .. } | State::Finished) => Token::NONE,
             Some(State::Holding { ref held, .. }) => held.token,
         };
-        let ended_as = |how: End| Ended { how: how.into(), token, ..Ended::default() };
+        let ended_as = |how: End| Ended { how: how.into(), token: token.0, ..Ended::default() };
 
         let key = Keys::new(&self.root, &self.spec[0].name).broken(&self.owner);
         let mut found = Reads::default().key(key).run(&self.primitives, freshness).await?;
@@ -206,7 +206,7 @@ impl<P: Primitives> AcquireProgress<P> {
             let broken: LockBroken = decode(&kv)?;
             // The record may belong to an earlier grant of the same owner. Without a previous
             // state there is no token to compare, so the record is reported in any case.
-            if broken.token == token || previous.is_none() {
+            if broken.token() == token || previous.is_none() {
                 let LockBroken { token, reason, by, .. } = broken;
                 return Ok(Ended { how: End::Broken.into(), token, reason, by });
             }
@@ -219,7 +219,7 @@ impl<P: Primitives> AcquireProgress<P> {
         }
 
         // An expired session leaves no record.
-        if self.primitives.time_to_live(self.owner.session).await?.is_none() {
+        if self.primitives.time_to_live(self.owner.session.lease()).await?.is_none() {
             return Ok(ended_as(End::Expired));
         }
         Ok(ended_as(if previous.is_some() { End::Released } else { End::Nothing }))

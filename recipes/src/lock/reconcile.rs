@@ -180,7 +180,7 @@ pub(super) async fn is_overdue<P: Primitives>(
     // Read the keys that keep the lock taken. A transition is due if none of them exists.
     let reads = match &record.exclusive {
         Some(id) => {
-            let owner = Owner { session: id.session, id: id.owner.clone() };
+            let owner = Owner::from(id);
             let holder = Reads::default().key(keys.holder(&owner, id.upgraded));
             if record.revocations > 0 { holder.key(keys.revoked(&owner)) } else { holder }
         }

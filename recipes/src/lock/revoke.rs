@@ -14,6 +14,7 @@ use super::records::StoredRecord;
 use super::{ATTEMPTS_MAX, contention_error, reconcile};
 use crate::check;
 use crate::key::Root;
+use crate::numbers::{HasSession, Token};
 use crate::primitives::{Failure, NO_LEASE, Primitives};
 use crate::reads::{Freshness, decode};
 use crate::refusal::Error;
@@ -39,7 +40,7 @@ pub async fn break_grant<P: Primitives>(
     primitives: &P,
     root: &Root,
     name: &str,
-    token: i64,
+    token: Token,
     owner: Option<&Owner>,
     request: &BreakRequest,
 ) -> Result<Option<i64>, Error> {
@@ -57,7 +58,7 @@ pub(crate) async fn revoke_killed<P: Primitives>(
     primitives: &P,
     root: &Root,
     name: &str,
-    token: i64,
+    token: Token,
     owner: &Owner,
     ended: &Ended,
 ) -> Result<(), Failure> {
@@ -74,7 +75,7 @@ pub(crate) async fn revoke_forfeited<P: Primitives>(
     primitives: &P,
     root: &Root,
     name: &str,
-    token: i64,
+    token: Token,
     owner: &Owner,
     request: &BreakRequest,
 ) -> Result<(), Failure> {
@@ -89,7 +90,7 @@ pub async fn revocation_wait_s<P: Primitives>(
     primitives: &P,
     root: &Root,
     name: &str,
-    token: i64,
+    token: Token,
     owner: Option<&Owner>,
 ) -> Result<i64, Failure> {
     let barrier = find_barrier(primitives, &Keys::new(root, name), token, owner).await?;
@@ -101,7 +102,7 @@ struct Call<'a, P> {
     primitives: &'a P,
     root: &'a Root,
     name: &'a str,
-    token: i64,
+    token: Token,
     owner: Option<&'a Owner>,
     request: &'a BreakRequest,
     cause: Cause,
@@ -140,7 +141,7 @@ impl<P: Primitives> Call<'_, P> {
 
                 let holder: LockHolder = decode(&barrier)?;
                 if !request.skip_delay {
-                    revocation::start_timers(primitives, root, holder.session_id).await?;
+                    revocation::start_timers(primitives, root, holder.session()).await?;
                     return Ok(Some(revision));
                 }
                 self.plan_skip_delay(&mut plan, &barrier, holder).await?;
@@ -184,14 +185,20 @@ impl<P: Primitives> Call<'_, P> {
         let keys = Keys::new(root, name);
 
         if cause == Cause::Broken {
-            let broken = LockBroken { token, reason: reason.clone(), by: by.clone(), unix_ms };
-            plan.step().put(keys.broken(owner), &broken, owner.session);
+            let broken = LockBroken { token: token.0, reason: reason.clone(), by: by.clone(), unix_ms };
+            plan.step().put(keys.broken(owner), &broken, owner.session.lease());
         }
 
         let mut record = RevocationRecord {
-            session: owner.session,
+            session: owner.session.0,
             acquisition_id: holding.acquisition_id,
-            revocation: Some(Revocation { cause: cause.into(), name: name.to_owned(), token, reason, by }),
+            revocation: Some(Revocation {
+                cause: cause.into(),
+                name: name.to_owned(),
+                token: token.0,
+                reason,
+                by,
+            }),
             ..RevocationRecord::default()
         };
         if skip_delay {
@@ -218,12 +225,12 @@ impl<P: Primitives> Call<'_, P> {
         barrier: &KeyValue,
         holder: LockHolder,
     ) -> Result<(), Failure> {
-        let pending = revocation::pending(self.primitives, self.root, holder.session_id).await?;
+        let pending = revocation::pending(self.primitives, self.root, holder.session()).await?;
         if let Some(pending) = pending.iter().find(|pending| pending.record.barrier == barrier.key) {
             pending.remove(plan.step());
         }
 
-        let owner = Owner { session: holder.session_id, id: holder.owner_id.clone() };
+        let owner = Owner::from(&holder);
         plan.remove_holder(self.name, &owner, holder.mode(), holder.permits);
         Ok(())
     }

@@ -11,6 +11,7 @@ use super::leave::{find, find_by_token};
 use super::records::StoredRecord;
 use super::{ATTEMPTS_MAX, contention_error};
 use crate::key::Root;
+use crate::numbers::Token;
 use crate::primitives::{Changes, Failure, Primitives};
 use crate::reads::{Freshness, Reads, decode};
 use crate::refusal::{Error, Reason, Refusal};
@@ -21,7 +22,7 @@ use crate::tracking;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Checked {
     pub current: bool,
-    pub floor: i64,
+    pub floor: Token,
     pub revision: i64,
 }
 
@@ -31,7 +32,7 @@ pub struct Floor<P: Primitives> {
     root: Root,
     name: String,
     changes: Option<P::Changes>,
-    last_reported: i64,
+    last_reported: Token,
 }
 
 /// Returns whether the token belongs to a current holder. Linearizable.
@@ -39,7 +40,7 @@ pub async fn check<P: Primitives>(
     primitives: &P,
     root: &Root,
     name: &str,
-    token: i64,
+    token: Token,
     owner: Option<&Owner>,
 ) -> Result<Checked, Error> {
     crate::check::name("lock", name)?;
@@ -59,7 +60,7 @@ pub async fn holder<P: Primitives>(
     primitives: &P,
     root: &Root,
     name: &str,
-    token: i64,
+    token: Token,
 ) -> Result<Option<Owner>, Error> {
     holder_matching(primitives, root, name, token, None).await
 }
@@ -69,7 +70,7 @@ pub async fn holder_matching<P: Primitives>(
     primitives: &P,
     root: &Root,
     name: &str,
-    token: i64,
+    token: Token,
     owner: Option<&Owner>,
 ) -> Result<Option<Owner>, Error> {
     crate::check::name("lock", name)?;
@@ -83,7 +84,7 @@ pub(crate) async fn require_exclusive<P: Primitives>(
     primitives: &P,
     root: &Root,
     name: &str,
-    token: i64,
+    token: Token,
 ) -> Result<Step, Error> {
     let found = find_by_token(primitives, root, name, token, None, Freshness::Linearizable).await?;
     let held = found.ok_or_else(|| Refusal::stale_token(name, token))?;
@@ -93,7 +94,7 @@ pub(crate) async fn require_exclusive<P: Primitives>(
     }
 
     let mut step = Step::default();
-    step.require_created(Keys::new(root, name).holder(&held.owner, held.upgraded), token);
+    step.require_created(Keys::new(root, name).holder(&held.owner, held.upgraded), token.revision());
     Ok(step)
 }
 
@@ -104,13 +105,13 @@ pub fn floor<P: Primitives>(primitives: &P, root: &Root, name: &str) -> Result<F
     let primitives = primitives.clone();
     let root = root.clone();
     let name = name.to_owned();
-    Ok(Floor { primitives, root, name, changes: None, last_reported: 0 })
+    Ok(Floor { primitives, root, name, changes: None, last_reported: Token::NONE })
 }
 
 impl<P: Primitives> Floor<P> {
     /// Waits until the smallest valid token increases, and returns that token and the read
     /// revision. The first call returns the current value immediately.
-    pub async fn next(&mut self) -> Result<(i64, i64), Failure> {
+    pub async fn next(&mut self) -> Result<(Token, i64), Failure> {
         loop {
             let freshness = match &mut self.changes {
                 None => Freshness::Linearizable,
@@ -144,17 +145,17 @@ async fn min_valid_token<P: Primitives>(
     root: &Root,
     name: &str,
     freshness: Freshness,
-) -> Result<(i64, i64), Failure> {
+) -> Result<(Token, i64), Failure> {
     let keys = Keys::new(root, name);
     let (stored, revision) = StoredRecord::read(primitives, &keys, freshness).await?;
 
     let reads = match &stored.record.exclusive {
         Some(id) => {
-            let owner = Owner { session: id.session, id: id.owner.clone() };
+            let owner = Owner::from(id);
             // A conversion since the first read may have moved the grant to the other key.
             Reads::default().key(keys.holder(&owner, id.upgraded)).key(keys.holder(&owner, !id.upgraded))
         }
-        None if stored.record.holders == 0 => return Ok((revision + 1, revision)),
+        None if stored.record.holders == 0 => return Ok((Token(revision + 1), revision)),
         None => {
             // The store finds the oldest key in its index, without loading any holder.
             let oldest = RangeRequest {
@@ -171,10 +172,10 @@ async fn min_valid_token<P: Primitives>(
     };
 
     let found = reads.run(primitives, Freshness::AtLeast(revision)).await?;
-    let tokens = found.into_kvs().map(|kv| kv.create_revision);
+    let tokens = found.into_kvs().map(|kv| Token::of(&kv));
     // The second read may be newer than `revision` and miss holders that have left. That is safe,
     // because their tokens are no longer valid.
-    Ok((tokens.min().unwrap_or(revision + 1), revision))
+    Ok((tokens.min().unwrap_or(Token(revision + 1)), revision))
 }
 
 /// Asks a holder to release the lock. Returns whether there is such a holder.
@@ -182,7 +183,7 @@ pub async fn request_release<P: Primitives>(
     primitives: &P,
     root: &Root,
     name: &str,
-    token: i64,
+    token: Token,
     owner: Option<&Owner>,
     request: &ReleaseRequested,
 ) -> Result<bool, Error> {
@@ -197,7 +198,7 @@ pub async fn request_release<P: Primitives>(
         // Read the key again for its modification revision, which the transaction compares.
         let key = Keys::new(root, name).holder(&held.owner, held.upgraded);
         let mut found = Reads::default().key(key.clone()).run(primitives, Freshness::Linearizable).await?;
-        let Some(kv) = found.take_one().filter(|kv| kv.create_revision == token) else { continue };
+        let Some(kv) = found.take_one().filter(|kv| Token::of(kv) == token) else { continue };
 
         let holding = LockHolding { release_requested: Some(request.clone()), ..decode(&kv)? };
         let mut step = Step::default();

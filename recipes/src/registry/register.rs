@@ -16,6 +16,7 @@ use super::{Attempts, Registry, response_header};
 use super::{host_drains, overrides, remote};
 use super::{projection, validate};
 use crate::attempt::Attempt;
+use crate::numbers::HasSession;
 use crate::primitives::{Failure, NO_LEASE, Primitives, has_space};
 use crate::reads::{Freshness, Reads};
 use crate::refusal::{Error, Reason, Refusal};
@@ -53,6 +54,14 @@ struct InstanceLease {
     ttl_s: i64,
 }
 
+/// One call to register, with what it keeps between its attempts.
+struct Call<'a> {
+    request: &'a RegisterRequest,
+    registration: &'a Registration,
+    /// A lease that an attempt has granted and no instance uses. Later attempts reuse it.
+    spare_lease: Option<InstanceLease>,
+}
+
 /// Decision about a registration.
 enum Verdict {
     Respond(Outcome),
@@ -67,38 +76,32 @@ impl<P: Primitives> Registry<P> {
     pub async fn register(&self, request: RegisterRequest) -> Result<RegisterResponse, Error> {
         let registration = validate::register(&request)?;
 
-        // A new lease is reused across attempts, and revoked if none of them needed it.
-        let mut spare_lease: Option<InstanceLease> = None;
+        let mut call = Call { request: &request, registration, spare_lease: None };
         let mut attempts = Attempts::default();
         let response = loop {
-            match self.try_register(&request, registration, &mut spare_lease).await {
+            match self.try_register(&mut call).await {
                 Ok(Attempt::Done(response)) => break Ok(response),
                 Ok(Attempt::Retry) => attempts.record_conflict()?,
                 Err(Error::Failed(Failure::LeaseUnknown)) if registration.session != 0 => {
-                    break Err(Refusal::session_gone(registration.session).into());
+                    break Err(Refusal::session_gone(registration.session()).into());
                 }
                 // The instance's lease has just expired, or the result is unknown. The next read
                 // shows the outcome.
                 Err(Error::Failed(failure @ (Failure::LeaseUnknown | Failure::Unknown(_)))) => {
-                    spare_lease = None;
+                    call.spare_lease = None;
                     attempts.record_failure(failure)?;
                 }
                 Err(error) => break Err(error),
             }
         };
 
-        self.discard_lease(spare_lease.map(|spare| spare.id)).await;
+        self.discard_lease(call.spare_lease.map(|spare| spare.id)).await;
         response
     }
 
-    /// Makes one attempt to register the instance. `spare_lease` carries a newly granted lease
-    /// across attempts, and is cleared once the instance uses that lease.
-    async fn try_register(
-        &self,
-        request: &RegisterRequest,
-        registration: &Registration,
-        spare_lease: &mut Option<InstanceLease>,
-    ) -> Result<Attempt<RegisterResponse>, Error> {
+    /// Makes one attempt to register the instance.
+    async fn try_register(&self, call: &mut Call<'_>) -> Result<Attempt<RegisterResponse>, Error> {
+        let Call { request, registration, .. } = *call;
         let host_keys = host_drains::keys_for(self.keys.root(), registration);
         let state = self.read_instance_state(&registration.service, &registration.id, host_keys).await?;
         let requested_ttl_s = effective_ttl_s(registration, state.policy.as_ref())?;
@@ -106,55 +109,75 @@ impl<P: Primitives> Registry<P> {
             Verdict::Respond(outcome) => return Ok(self.respond_without_write(&state, outcome).await?),
             Verdict::Write { keeps_lease } => keeps_lease,
         };
+        self.check_may_write(call, &state).await?;
 
-        let stored = state.stored.as_ref().map(StoredInstance::registration);
-        validate::printable(registration, stored)?;
-        if self.is_limited {
-            remote::check_recipient(&policy::decode(state.policy.as_ref()), registration, stored)?;
-        }
-        if state.stored.is_none() {
-            self.primitives.check_space(request.encoded_len()).await?;
-        }
-
-        // Use the session's lease, the instance's existing lease, or a new one.
-        let lease = if registration.session != 0 {
-            InstanceLease { id: registration.session, ttl_s: 0 }
-        } else if keeps_lease && let Some(stored) = &state.stored {
-            let Some(ttl_s) = self.primitives.keep_alive(stored.record.lease).await? else {
-                return Ok(Attempt::Retry);
-            };
-            InstanceLease { id: stored.record.lease, ttl_s }
-        } else if let Some(spare) = *spare_lease {
-            spare
-        } else {
-            let (id, ttl_s) = self.grant_lease(requested_ttl_s).await?;
-            let granted = InstanceLease { id, ttl_s };
-            *spare_lease = Some(granted);
-            granted
+        let kept = state.stored.as_ref().filter(|_| keeps_lease);
+        let Some(lease) = self.obtain_lease(call, kept, requested_ttl_s).await? else {
+            return Ok(Attempt::Retry);
         };
 
         let record = self.build_record(&state, request, registration, lease.id, requested_ttl_s);
         let mut step = self.registration_step(&state, registration, &record, keeps_lease);
-
-        // Write all projected keys, not only the changed ones, so that registering repairs keys
-        // that a client has overwritten. Their history counts against the quota.
-        let previous = state.stored.as_ref().map(|stored| &stored.record);
-        projection::project(&mut step, previous, Some(&record));
-        if has_space(&self.primitives).await? {
-            projection::project(&mut step, None, Some(&record));
-        }
+        self.project_registration(&mut step, &state, &record).await?;
         let Some(revision) = step.commit(&self.primitives).await? else { return Ok(Attempt::Retry) };
 
-        // Keep the caller from revoking a lease that is now in use.
-        if spare_lease.is_some_and(|spare| spare.id == lease.id) {
-            *spare_lease = None;
-        }
+        call.spare_lease.take_if(|spare| spare.id == lease.id);
         self.discard_replaced_leases(&state, lease.id).await;
 
         let create_revision = state.stored.as_ref().map_or(revision, |stored| stored.kv.create_revision);
         let alive = true;
         let instance = instance::from_record(&record, alive, create_revision, revision);
         Ok(Attempt::Done(register_response(revision, Outcome::Registered, Some(instance), lease.ttl_s)))
+    }
+
+    /// Applies the checks that concern only a registration that changes something.
+    async fn check_may_write(&self, call: &Call<'_>, state: &InstanceState) -> Result<(), Error> {
+        let stored = state.stored.as_ref().map(StoredInstance::registration);
+        validate::printable(call.registration, stored)?;
+        if self.is_limited {
+            remote::check_recipient(&policy::decode(state.policy.as_ref()), call.registration, stored)?;
+        }
+        if stored.is_none() {
+            self.primitives.check_space(call.request.encoded_len()).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the session's lease, or renews that of the `kept` instance, or else returns the call's
+    /// spare lease, which it grants if necessary. Returns `None` if the kept lease has expired.
+    async fn obtain_lease(
+        &self,
+        call: &mut Call<'_>,
+        kept: Option<&StoredInstance>,
+        ttl_s: i64,
+    ) -> Result<Option<InstanceLease>, Error> {
+        if call.registration.session != 0 {
+            return Ok(Some(InstanceLease { id: call.registration.session, ttl_s: 0 }));
+        }
+        if let Some(id) = kept.map(|stored| stored.record.lease) {
+            return Ok(self.primitives.keep_alive(id).await?.map(|ttl_s| InstanceLease { id, ttl_s }));
+        }
+
+        if call.spare_lease.is_none() {
+            let (id, ttl_s) = self.grant_lease(ttl_s).await?;
+            call.spare_lease = Some(InstanceLease { id, ttl_s });
+        }
+        Ok(call.spare_lease)
+    }
+
+    /// Adds the projected keys of `record` to `step`. Unless the store is full, also writes the unchanged
+    /// ones, so that registering repairs keys that a client has overwritten.
+    async fn project_registration(
+        &self,
+        step: &mut Step,
+        state: &InstanceState,
+        record: &InstanceRecord,
+    ) -> Result<(), Failure> {
+        projection::project(step, state.stored.as_ref().map(|stored| &stored.record), Some(record));
+        if has_space(&self.primitives).await? {
+            projection::project(step, None, Some(record));
+        }
+        Ok(())
     }
 
     /// Discards the leases that a committed registration has left unused: the instance's previous

@@ -12,6 +12,7 @@ use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::RevocationRecord;
 
 use crate::key::{Root, hexadecimal};
+use crate::numbers::{HasSession, HasToken, SessionId, Token};
 use crate::planted::{self, Bug};
 use crate::primitives::{Failure, NO_LEASE, Primitives, grant_timer_lease};
 use crate::reads::{Freshness, Reads, decode};
@@ -89,36 +90,36 @@ impl Pending {
 /// barrier key without a lease, and call [`start_timers`] after the commit. `owner` is as in [`key`].
 pub(crate) fn begin(step: &mut Step, root: &Root, record: &RevocationRecord, owner: Option<&str>) {
     let name = record.revocation.as_ref().map_or("", |revocation| &revocation.name);
-    step.put(key(root, record.session, record.acquisition_id, name, owner), record, NO_LEASE);
-    super::notify(step, root, record.session);
+    step.put(key(root, record.session(), record.acquisition_id, name, owner), record, NO_LEASE);
+    super::notify(step, root, record.session());
 
     if let Some(revocation) = &record.revocation {
-        let mark = mark_key(root, record.session, record.acquisition_id, revocation.token, name);
-        step.touch(mark, record.session);
+        let mark = mark_key(root, record.session(), record.acquisition_id, revocation.token(), name);
+        step.touch(mark, record.session().lease());
     }
 }
 
-fn mark_key(root: &Root, session: i64, acquisition_id: i64, token: i64, name: &str) -> Vec<u8> {
-    let [session, id, token] = [session, acquisition_id, token].map(hexadecimal);
+fn mark_key(root: &Root, session: SessionId, acquisition_id: i64, token: Token, name: &str) -> Vec<u8> {
+    let [session, id, token] = [session.0, acquisition_id, token.0].map(hexadecimal);
     root.key(&[super::NOTICE, &session, &id, &token, name])
 }
 
 /// Returns the key range of an acquisition's marks.
-pub(crate) fn marks_of(root: &Root, session: i64, acquisition_id: i64) -> (Vec<u8>, Vec<u8>) {
-    root.below(&[super::NOTICE, &hexadecimal(session), &hexadecimal(acquisition_id)])
+pub(crate) fn marks_of(root: &Root, session: SessionId, acquisition_id: i64) -> (Vec<u8>, Vec<u8>) {
+    root.below(&[super::NOTICE, session.segment().as_str(), &hexadecimal(acquisition_id)])
 }
 
 /// Returns the key of a record. `owner` is a lock holder's id, which tells apart the grants that have
 /// no acquisition id.
 pub(crate) fn key(
     root: &Root,
-    session: i64,
+    session: SessionId,
     acquisition_id: i64,
     name: &str,
     owner: Option<&str>,
 ) -> Vec<u8> {
-    let (session, id) = (hexadecimal(session), hexadecimal(acquisition_id));
-    let mut segments = vec![KIND, &session, &id, name];
+    let (session, id) = (session.segment(), hexadecimal(acquisition_id));
+    let mut segments = vec![KIND, session.as_str(), &id, name];
     segments.extend(owner.filter(|_| acquisition_id == 0));
     root.key(&segments)
 }
@@ -128,13 +129,13 @@ pub(crate) fn key(
 pub(crate) async fn acknowledge<P: Primitives>(
     primitives: &P,
     root: &Root,
-    session: i64,
+    session: SessionId,
     name: &str,
     owner: Option<&str>,
-    token: i64,
+    token: Token,
 ) -> Result<bool, Failure> {
     let has_token =
-        |pending: &Pending| pending.record.revocation.as_ref().is_some_and(|one| one.token == token);
+        |pending: &Pending| pending.record.revocation.as_ref().is_some_and(|one| one.token() == token);
 
     // The start of the timer changes the record, so read until it is gone.
     for attempt in 0..ATTEMPTS_MAX {
@@ -164,32 +165,32 @@ pub(crate) async fn acknowledge<P: Primitives>(
 pub async fn is_untold<P: Primitives>(
     primitives: &P,
     root: &Root,
-    session: i64,
+    session: SessionId,
     has_report: bool,
 ) -> Result<bool, Failure> {
     let (records, marks) = if has_report {
         (range_of(root, session, 0), marks_of(root, session, 0))
     } else {
-        (range(root, session), root.below(&[super::NOTICE, &hexadecimal(session)]))
+        (range(root, session), root.below(&[super::NOTICE, session.segment().as_str()]))
     };
     let found = Reads::default().count(records).count(marks).run(primitives, Freshness::Linearizable).await?;
     Ok(found.counts.iter().any(|count| *count > 0) && !planted::is(Bug::SilentRenewal))
 }
 
-fn range_of(root: &Root, session: i64, acquisition_id: i64) -> (Vec<u8>, Vec<u8>) {
-    root.below(&[KIND, &hexadecimal(session), &hexadecimal(acquisition_id)])
+fn range_of(root: &Root, session: SessionId, acquisition_id: i64) -> (Vec<u8>, Vec<u8>) {
+    root.below(&[KIND, session.segment().as_str(), &hexadecimal(acquisition_id)])
 }
 
 /// Returns the key range of a session's records.
-pub(crate) fn range(root: &Root, session: i64) -> (Vec<u8>, Vec<u8>) {
-    root.below(&[KIND, &hexadecimal(session)])
+pub(crate) fn range(root: &Root, session: SessionId) -> (Vec<u8>, Vec<u8>) {
+    root.below(&[KIND, session.segment().as_str()])
 }
 
 /// Returns the revocations of a session. Linearizable.
 pub(crate) async fn pending<P: Primitives>(
     primitives: &P,
     root: &Root,
-    session: i64,
+    session: SessionId,
 ) -> Result<Vec<Pending>, Failure> {
     let all_ids = None;
     pending_of(primitives, root, session, all_ids).await
@@ -200,7 +201,7 @@ pub(crate) async fn pending<P: Primitives>(
 pub(crate) async fn pending_of<P: Primitives>(
     primitives: &P,
     root: &Root,
-    session: i64,
+    session: SessionId,
     ids: Option<&BTreeSet<i64>>,
 ) -> Result<Vec<Pending>, Failure> {
     let range_of = |id: &i64| range_of(root, session, *id);
@@ -224,7 +225,11 @@ pub fn acquisition_id(root: &Root, key: &[u8]) -> Option<i64> {
 
 /// Starts a timer for each of the session's revocations that has none. The timers last for the
 /// session's remaining TTL. Safe to call at any time by any process.
-pub async fn start_timers<P: Primitives>(primitives: &P, root: &Root, session: i64) -> Result<(), Failure> {
+pub async fn start_timers<P: Primitives>(
+    primitives: &P,
+    root: &Root,
+    session: SessionId,
+) -> Result<(), Failure> {
     let all_ids = None;
     start_timers_of(primitives, root, session, all_ids).await
 }
@@ -233,7 +238,7 @@ pub async fn start_timers<P: Primitives>(primitives: &P, root: &Root, session: i
 pub async fn start_timers_of<P: Primitives>(
     primitives: &P,
     root: &Root,
-    session: i64,
+    session: SessionId,
     ids: Option<&BTreeSet<i64>>,
 ) -> Result<(), Failure> {
     for _ in 0..ATTEMPTS_MAX {
@@ -245,12 +250,12 @@ pub async fn start_timers_of<P: Primitives>(
 
         // Read the TTL after the revocations, so that it includes every renewal that the holder
         // received while its grants were still valid.
-        let ttl_s = remaining_s(primitives, session).await?;
+        let ttl_s = remaining_s(primitives, session.lease()).await?;
         let start = |pending: Pending| async move { pending.start_timer(primitives, ttl_s).await };
         stream::iter(untimed).map(Ok).try_for_each_concurrent(CONCURRENCY, start).await?;
     }
     Err(Failure::contended(format!(
-        "too many concurrent changes to the revocations of session {session:x}; retry"
+        "too many concurrent changes to the revocations of session {session}; retry"
     )))
 }
 
@@ -265,7 +270,7 @@ pub(crate) async fn max_wait_s<P: Primitives>(primitives: &P, keys: &[KeyValue])
 pub async fn session_wait_s<P: Primitives>(
     primitives: &P,
     root: &Root,
-    session: i64,
+    session: SessionId,
 ) -> Result<i64, Failure> {
     let pending = pending(primitives, root, session).await?;
     let blocking = pending.into_iter().filter(|pending| !pending.record.barrier.is_empty());

@@ -4,6 +4,7 @@
 use bytes::Bytes;
 
 use crate::key::{Hexadecimal, Root};
+use crate::numbers::SessionId;
 use crate::planted::{self, Bug};
 use crate::primitives::{Failure, Primitives, has_space};
 use crate::reads::{Freshness, ReadResults, Reads, decode};
@@ -21,7 +22,7 @@ const RESERVED_SLOTS: i64 = 256;
 
 /// The keys that decide whether an acquisition id may be used.
 pub struct SlotKeys {
-    session: i64,
+    session: SessionId,
     id: i64,
     /// `None` for an acquisition without an id, which needs only that the session is not ending.
     slot: Option<Bytes>,
@@ -29,7 +30,7 @@ pub struct SlotKeys {
 }
 
 impl SlotKeys {
-    pub fn new(root: &Root, session: i64, id: i64) -> Result<SlotKeys, Refusal> {
+    pub fn new(root: &Root, session: SessionId, id: i64) -> Result<SlotKeys, Refusal> {
         let slot = (id != 0).then(|| check_id(id).map(|()| key(root, session, id).into())).transpose()?;
         Ok(SlotKeys { session, id, slot, session_end: session::ended_key(root, session).into() })
     }
@@ -65,7 +66,7 @@ impl Slot {
     pub async fn read<P: Primitives>(
         primitives: &P,
         root: &Root,
-        session: i64,
+        session: SessionId,
         id: i64,
         freshness: Freshness,
     ) -> Result<Slot, Error> {
@@ -93,7 +94,7 @@ impl Slot {
         step.require_absent(session_end.clone());
         if let Some(slot) = slot {
             step.require_unchanged(slot.clone(), self.mod_revision);
-            step.put(slot.clone(), id, if planted::is(Bug::LeakedSlot) { 0 } else { *session });
+            step.put(slot.clone(), id, if planted::is(Bug::LeakedSlot) { 0 } else { session.lease() });
         }
     }
 }
@@ -107,7 +108,12 @@ pub fn check_id(id: i64) -> Result<(), Refusal> {
 
 /// Marks an acquisition id as used, so that a delayed request with that id cannot start an
 /// acquisition.
-pub async fn retire<P: Primitives>(primitives: &P, root: &Root, session: i64, id: i64) -> Result<(), Error> {
+pub async fn retire<P: Primitives>(
+    primitives: &P,
+    root: &Root,
+    session: SessionId,
+    id: i64,
+) -> Result<(), Error> {
     // A stale read only makes the write conflict, so try this member's state first.
     let mut freshness = Freshness::Serializable;
     for _ in 0..ATTEMPTS_MAX {
@@ -137,7 +143,7 @@ pub async fn retire<P: Primitives>(primitives: &P, root: &Root, session: i64, id
 }
 
 /// Returns the key of an acquisition id's slot. The high bits of the id are the slot number.
-fn key(root: &Root, session: i64, id: i64) -> Vec<u8> {
+fn key(root: &Root, session: SessionId, id: i64) -> Vec<u8> {
     debug_assert!((1..=ID_MAX).contains(&id));
-    root.key(&["slot", Hexadecimal::of(session).as_str(), Hexadecimal::of(id >> SEQUENCE_BITS).as_str()])
+    root.key(&["slot", session.segment().as_str(), Hexadecimal::of(id >> SEQUENCE_BITS).as_str()])
 }

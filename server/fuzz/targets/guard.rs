@@ -4,7 +4,7 @@
 
 use tenure_fuzz::{test_literals, within_memory, write_seeds};
 use tenure_proto::etcdserverpb::compare::TargetUnion;
-use tenure_recipes::guard;
+use tenure_recipes::{guard, Token};
 
 libfuzzer_sys::fuzz_target!(
     init: {
@@ -15,9 +15,9 @@ libfuzzer_sys::fuzz_target!(
 );
 
 fn check(input: &[u8]) {
-    let text = guard::text(input, i64::MAX);
+    let text = guard::text(input, Token(i64::MAX));
     if !input.is_empty() && text.len() <= guard::TEXT_BYTES_MAX {
-        assert_eq!(guard::parse(&text), Ok(vec![guard::compare(input, i64::MAX)]));
+        assert_eq!(guard::parse(&text), Ok(vec![guard::compare(input, Token(i64::MAX))]));
     }
 
     let text = String::from_utf8_lossy(input);
@@ -32,6 +32,6 @@ fn check(input: &[u8]) {
         let Some(TargetUnion::CreateRevision(token @ 1..)) = compare.target_union else {
             panic!("this guard holds for a missing key: {compare:?}");
         };
-        assert_eq!(guard::parse(&guard::text(&compare.key, token)), Ok(vec![compare]));
+        assert_eq!(guard::parse(&guard::text(&compare.key, Token(token))), Ok(vec![compare]));
     }
 }

@@ -254,6 +254,8 @@ impl KeyEvent {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
+    use tenure_recipes::SessionId;
+
     use super::*;
     use tenure_recipes::lock::keys::{Keys, ORIGINAL, Owner, hexadecimal};
 
@@ -271,7 +273,7 @@ mod tests {
     #[test]
     fn waiters_are_counted_per_lock() {
         let root = Root::server();
-        let owner = |session| Owner { session, id: "x".into() };
+        let owner = |session| Owner { session: SessionId(session), id: "x".into() };
         let mut keys = Vec::new();
         for (name, waiters) in [("a", 2), ("b/c", 0), ("d", 5)] {
             let lock = Keys::new(&root, name);
@@ -323,7 +325,7 @@ mod tests {
         let leader_key = root.key(&["election", "a", "term", "leader", "7"]);
         let loss_key = root.key(&["registry", "web", "loss", "1"]);
         let lock = Keys::new(&root, "a/b");
-        let owner = Owner { session: 1, id: "x".into() };
+        let owner = Owner { session: SessionId(1), id: "x".into() };
 
         assert_eq!(on_create(&lock.holder(&owner, ORIGINAL)), Some(KeyEvent::LockGranted));
         assert_eq!(on_create(&lock.queued("1", &owner)), Some(KeyEvent::LockQueued));

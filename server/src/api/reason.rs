@@ -208,7 +208,7 @@ mod tests {
 
     #[test]
     fn refusal_carries_reason_and_metadata() {
-        let status = from_error(Refusal::stale_token("jobs/nightly", 812).into());
+        let status = from_error(Refusal::stale_token("jobs/nightly", tenure_recipes::Token(812)).into());
         assert_eq!(summarize(&status), (Code::FailedPrecondition, "STALE_TOKEN".into(), false));
         let details = status.get_error_details();
         assert_eq!(details.error_info().unwrap().metadata["token"], "812");

@@ -70,7 +70,7 @@ mod tests {
     #[test]
     fn inherited_lock_name_is_not_the_member_name() {
         let key = Root::server().key(&["lock", "jobs/nightly", "holder", "1f", "2e"]);
-        let guard = guard::text(&key, 7);
+        let guard = guard::text(&key, tenure_recipes::Token(7));
         let environment =
             |name| [("TENURE_GUARD", guard.as_str()), ("TENURE_NAME", name), ("TENURE_TOKEN", "7")];
 

@@ -8,7 +8,7 @@ use std::sync::{Mutex, PoisonError};
 use tenure_proto::internal::Author;
 use tenure_proto::tenure::v1::{Ended, ended};
 use tenure_recipes::tracking::{self, revocation};
-use tenure_recipes::{Failure, Root, acquisitions};
+use tenure_recipes::{Failure, Root, SessionId, acquisitions};
 use tenure_state::{Access, Lease, LeaseId, Machine};
 
 use super::error::Error;
@@ -80,9 +80,9 @@ impl LocalStore {
         let mut ends = BTreeMap::new();
         for session in sessions {
             // Every revocation writes a notice, whose key is in memory.
-            let has_notice =
-                !self.keys_of_lease(session.0, &tracking::notice_key(&root, session.0)).is_empty();
-            if has_notice && revocation::is_untold(&store, &root, session.0, reports.is_some()).await? {
+            let id = SessionId(session.0);
+            let has_notice = !self.keys_of_lease(id.lease(), &tracking::notice_key(&root, id)).is_empty();
+            if has_notice && revocation::is_untold(&store, &root, id, reports.is_some()).await? {
                 ends.insert(session, self.spawn_kill(session));
             }
         }
@@ -132,7 +132,8 @@ impl LocalStore {
         // This member may not know yet that the permission was granted again.
         if self.authorizer().catch_up().await.is_ok() {
             let keys = self.forfeited_keys(&author, lease, FORFEITED_KEYS_MAX);
-            let result = acquisitions::forfeit(&self, &Root::server(), lease.0, keys, self.unix_ms()).await;
+            let result =
+                acquisitions::forfeit(&self, &Root::server(), SessionId(lease.0), keys, self.unix_ms()).await;
             if let Err(error) = result {
                 tracing::debug!(%error, lease = lease.0, "cannot remove a key that its user may not write");
             }

@@ -10,7 +10,7 @@ use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_proto::mvccpb::KeyValue;
 use tenure_recipes::acquisitions::LeaseKeys;
 use tenure_recipes::tracking::revocation;
-use tenure_recipes::{Failure, Primitives, Root, session};
+use tenure_recipes::{Failure, Primitives, Root, SessionId};
 use tenure_state::{Key, Lease, LeaseId, Revision};
 
 use super::error::Error;
@@ -34,7 +34,7 @@ pub const RECIPE: Recipe = Recipe {
     item_for_key: reconciler::parse_name,
     reconcile: |store, session, keys| {
         Box::pin(async move {
-            let Some(session) = session::from_hex(&session) else { return Ok(()) };
+            let Some(session) = SessionId::from_segment(&session) else { return Ok(()) };
             let root = Root::server();
             let ids = keys
                 .map(|keys| keys.iter().filter_map(|key| revocation::acquisition_id(&root, key)).collect());

@@ -15,7 +15,7 @@ use tenure_proto::etcdserverpb::{
     StatusRequest, TxnRequest,
 };
 use tenure_proto::tenure::v1::{election_term::End, ended::How, *};
-use tenure_recipes::guard;
+use tenure_recipes::{Token, guard};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 use tonic_types::StatusExt;
@@ -239,7 +239,7 @@ async fn killing_session_notifies_holder_and_grants_next_waiter() {
         }
     });
     let token = token.await.expect("the waiter was not granted the lock");
-    client.kv.put(guarded(put("work"), &guard::text(waiter_key.as_bytes(), token))).await.unwrap();
+    client.kv.put(guarded(put("work"), &guard::text(waiter_key.as_bytes(), Token(token)))).await.unwrap();
 }
 
 /// The successor's term must start in the revision that ends the old one. Otherwise there would be
@@ -329,12 +329,12 @@ async fn stale_guard_rejects_the_whole_request() {
     let server = Server::start();
     let mut client = Client::connect(&server).await;
     let token = client.put("holder", 0).await;
-    let valid = guard::text(b"holder", token);
-    let stale = guard::text(b"holder", token - 1);
+    let valid = guard::text(b"holder", Token(token));
+    let stale = guard::text(b"holder", Token(token - 1));
     let stale_token = (Code::FailedPrecondition, "STALE_TOKEN".to_owned());
 
     client.kv.put(guarded(put("a"), &valid)).await.unwrap();
-    for guards in [stale.clone(), format!("{valid},{stale}"), guard::text(b"nobody", 5)] {
+    for guards in [stale.clone(), format!("{valid},{stale}"), guard::text(b"nobody", Token(5))] {
         let error = client.kv.put(guarded(put("b"), &guards)).await.unwrap_err();
         assert_eq!(code_and_reason(&error), stale_token, "{guards}");
     }
@@ -347,7 +347,7 @@ async fn stale_guard_rejects_the_whole_request() {
 
     // The comparison fails, but the stale guard must also prevent the `failure` branch.
     let txn = TxnRequest {
-        compare: vec![guard::compare(b"a", 1)],
+        compare: vec![guard::compare(b"a", Token(1))],
         success: Vec::new(),
         failure: vec![op(Operation::RequestPut(put("b")))],
     };

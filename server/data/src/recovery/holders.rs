@@ -16,7 +16,7 @@ use tenure_proto::internal::{Command, LeaseGrant, LeaseRevoke};
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::Session;
 use tenure_recipes::layout::{ElectionKey, InternalKey, LockKey};
-use tenure_recipes::{Root, session};
+use tenure_recipes::{Root, SessionId, session};
 use tenure_state::{Fatal, Key, Lease, LeaseId, LeaseOwner, Machine, Position, Records};
 use tenure_v2 as v2;
 
@@ -158,7 +158,7 @@ fn describe(id: LeaseId, lease: &Lease, machine: &Machine, records: &dyn Records
 }
 
 fn host(id: LeaseId, machine: &Machine, records: &dyn Records) -> Option<String> {
-    let history = machine.index().get(&session::session_key(&Root::server(), id.0))?;
+    let history = machine.index().get(&session::session_key(&Root::server(), SessionId(id.0)))?;
     let record = KeyValue::decode(machine.index().record(history, records).ok()?).ok()?;
     Session::decode(record.value).ok()?.labels.remove("host")
 }

@@ -7,7 +7,7 @@ use tenure_proto::job::RunState;
 use tenure_proto::tenure::v1::job_run::State;
 use tenure_proto::tenure::v1::*;
 use tenure_recipes::job::{self, Latest, Runner, Slot, Start, overdue_unix_ms};
-use tenure_recipes::{Root, lock};
+use tenure_recipes::{Root, Token, lock};
 use tonic::{Request, Response, Status};
 
 use crate::api::claims;
@@ -56,6 +56,7 @@ impl Jobs for JobsService {
     async fn start(&self, request: Request<StartJobRequest>) -> Result<Response<StartJobResponse>, Status> {
         let author = authentication::author(&request)?;
         let StartJobRequest { name, trigger, token, host, pid } = request.into_inner();
+        let token = Token(token);
         let store = self.store_for_holder(&author, &name, token).await?;
 
         let slot = slot_of(&trigger.unwrap_or_default())?;
@@ -76,7 +77,7 @@ impl Jobs for JobsService {
     ) -> Result<Response<FinishJobResponse>, Status> {
         let author = authentication::author(&request)?;
         let request = request.into_inner();
-        let store = self.store_for_holder(&author, &request.name, request.token).await?;
+        let store = self.store_for_holder(&author, &request.name, Token(request.token)).await?;
 
         let finished = job::finish(&store, &self.root, &request, self.store.unix_ms()).await;
         let latest = Latest { run: finished.map_err(reason::from_error)?, is_interrupted: false };
@@ -105,12 +106,17 @@ impl JobsService {
 
     /// Checks that the caller may run the job and use the session that holds `token`. Returns a
     /// store that writes as the caller.
-    async fn store_for_holder(&self, author: &Author, name: &str, token: i64) -> Result<LocalStore, Status> {
+    async fn store_for_holder(
+        &self,
+        author: &Author,
+        name: &str,
+        token: Token,
+    ) -> Result<LocalStore, Status> {
         let claims = claims::to_run_job(name);
         let store = self.store.open(author, claims.clone()).await?;
         let holder = lock::holder(&store, &self.root, name, token).await.map_err(reason::from_error)?;
 
-        let claims = claims::with_session(claims, holder.map_or(0, |owner| owner.session));
+        let claims = claims::with_session(claims, holder.map_or(0, |owner| owner.session.lease()));
         self.store.open(author, claims).await
     }
 

@@ -13,8 +13,8 @@ use tenure_proto::tenure::v1::convert_lock_response::Outcome as ConvertOutcome;
 use tenure_proto::tenure::v1::lock_event::ReleaseRequested;
 use tenure_proto::tenure::v1::release_lock_response::Outcome as ReleaseOutcome;
 use tenure_proto::tenure::v1::*;
-use tenure_recipes::Root;
 use tenure_recipes::lock::{self, LockRequest, Owner, Waited};
+use tenure_recipes::{Root, SessionId, Token};
 use tenure_state::Revision;
 use tonic::{Request, Response, Status};
 
@@ -60,7 +60,7 @@ impl Locks for LocksService {
         let (store, request) =
             self.store.open_for(request, |request| claims::to_read(LOCK, &request.name)).await?;
         let FollowLockRequest { name, session_id, owner_id } = request;
-        let owner = Owner { session: session_id, id: owner_id };
+        let owner = Owner { session: SessionId(session_id), id: owner_id };
 
         let progress = lock::follow(&store, &self.root, &name, &owner).map_err(reason::from_error)?;
         let events = streams::follow(self.headers.clone(), store.clone(), name, progress);
@@ -82,7 +82,7 @@ impl Locks for LocksService {
             let text = format!("one call can leave at most {LEAVE_NAMES_MAX} locks, got {}", names.len());
             return Err(reason::invalid(text));
         }
-        let owner = Owner { session: session_id, id: owner_id };
+        let owner = Owner { session: SessionId(session_id), id: owner_id };
 
         let claims = claims::to_hold(&author, names.iter().map(String::as_str), session_id);
         let store = self.store.open(&author, claims).await?;
@@ -98,10 +98,11 @@ impl Locks for LocksService {
     ) -> Result<Response<ConvertLockResponse>, Status> {
         let author = authentication::author(&request)?;
         let ConvertLockRequest { name, token, mode, session_id, owner_id } = request.into_inner();
+        let token = Token(token);
         let mode =
             LockMode::try_from(mode).map_err(|_| reason::invalid(format!("invalid lock mode {mode}")))?;
 
-        let owner = self.resolve_owner(&author, &name, token, session_id, owner_id).await?;
+        let owner = self.resolve_owner(&author, &name, token, explicit_owner(session_id, owner_id)).await?;
         let store = self.store_for_owner(&author, &name, owner.as_ref()).await?;
 
         let unix_ms = self.store.unix_ms();
@@ -169,9 +170,14 @@ impl Locks for LocksService {
             self.store.open_for(request, |request| claims::to_read(LOCK, &request.name)).await?;
         let owner = explicit_owner(request.session_id, request.owner_id);
 
-        let checked = lock::check(&store, &self.root, &request.name, request.token, owner.as_ref()).await;
+        let checked =
+            lock::check(&store, &self.root, &request.name, Token(request.token), owner.as_ref()).await;
         let lock::Checked { current, floor, revision } = claims::confirmed(&store, checked).await?;
-        Ok(Response::new(CheckLockTokenResponse { header: self.header_at(revision), current, floor }))
+        Ok(Response::new(CheckLockTokenResponse {
+            header: self.header_at(revision),
+            current,
+            floor: floor.0,
+        }))
     }
 
     async fn token_floor(
@@ -198,7 +204,7 @@ impl Locks for LocksService {
 
         let notice = ReleaseRequested { reason, by };
         let requested =
-            lock::request_release(&store, &self.root, &name, token, owner.as_ref(), &notice).await;
+            lock::request_release(&store, &self.root, &name, Token(token), owner.as_ref(), &notice).await;
         let requested = requested.map_err(reason::from_error)?;
         Ok(Response::new(RequestLockReleaseResponse { header: self.header(), asked: requested }))
     }
@@ -215,14 +221,15 @@ impl Locks for LocksService {
 
         let break_request = lock::BreakRequest { reason, by, skip_delay, unix_ms: self.store.unix_ms() };
         let broken =
-            lock::break_grant(&store, &self.root, &name, token, owner.as_ref(), &break_request).await;
+            lock::break_grant(&store, &self.root, &name, Token(token), owner.as_ref(), &break_request).await;
         let broken = broken.map_err(reason::from_error)?.is_some();
         // Only now are the texts known to be within their limits.
         let lock::BreakRequest { reason, by, .. } = break_request;
         tracing::info!(name, token, reason, by, "breaking a lock at an operator's request");
 
         // Report how long the revoked grant may still block its successors.
-        let max_wait_s = lock::revocation_wait_s(&store, &self.root, &name, token, owner.as_ref()).await;
+        let max_wait_s =
+            lock::revocation_wait_s(&store, &self.root, &name, Token(token), owner.as_ref()).await;
         let max_wait_s = max_wait_s.map_err(reason::from_failure)?;
         Ok(Response::new(BreakLockResponse { header: self.header(), broken, max_wait_s }))
     }
@@ -269,7 +276,7 @@ impl LocksService {
         let keep_place = request.keep_place;
         let request = LockRequest {
             locks: request.locks,
-            owner: Owner { session: request.session_id, id: request.owner_id },
+            owner: Owner { session: SessionId(request.session_id), id: request.owner_id },
             delay_s: request.delay_s,
             labels: request.labels,
             unix_ms: self.store.unix_ms(),
@@ -300,7 +307,8 @@ impl LocksService {
         request: ReleaseLockRequest,
     ) -> Result<ReleaseLockResponse, Status> {
         let ReleaseLockRequest { name, token, session_id, owner_id, acquisition_id } = request;
-        let owner = self.resolve_owner(author, &name, token, session_id, owner_id).await?;
+        let token = Token(token);
+        let owner = self.resolve_owner(author, &name, token, explicit_owner(session_id, owner_id)).await?;
         let store = self.store_for_owner(author, &name, owner.as_ref()).await?;
 
         let unix_ms = self.store.unix_ms();
@@ -321,12 +329,11 @@ impl LocksService {
         &self,
         author: &Author,
         name: &str,
-        token: i64,
-        session: i64,
-        id: String,
+        token: Token,
+        explicit: Option<Owner>,
     ) -> Result<Option<Owner>, Status> {
-        let explicit = explicit_owner(session, id);
-        if session != 0 || !self.store.is_auth_enabled() {
+        let has_session = explicit.as_ref().is_some_and(|owner| owner.session != SessionId::NONE);
+        if has_session || !self.store.is_auth_enabled() {
             return Ok(explicit);
         }
         let store = self.store_for_owner(author, name, None).await?;
@@ -342,7 +349,7 @@ impl LocksService {
         name: &str,
         owner: Option<&Owner>,
     ) -> Result<LocalStore, Status> {
-        let claims = claims::to_hold(author, [name], owner.map_or(0, |owner| owner.session));
+        let claims = claims::to_hold(author, [name], owner.map_or(0, |owner| owner.session.lease()));
         self.store.open(author, claims).await
     }
 
@@ -429,5 +436,5 @@ fn parse_wait(wait_ms: Option<i64>) -> Result<Option<Duration>, Status> {
 
 /// Builds an owner from a request's optional fields. Returns `None` if both are unset.
 fn explicit_owner(session: i64, id: String) -> Option<Owner> {
-    (session != 0 || !id.is_empty()).then_some(Owner { session, id })
+    (session != 0 || !id.is_empty()).then_some(Owner { session: SessionId(session), id })
 }

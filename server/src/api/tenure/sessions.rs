@@ -12,7 +12,9 @@ use tenure_proto::internal::{Author, Claims};
 use tenure_proto::tenure::v1::*;
 use tenure_recipes::acquisitions::{self, Reports};
 use tenure_recipes::tracking::revocation;
-use tenure_recipes::{Changes, Error, Failure, Primitives, Refusal, Root, check, election, session};
+use tenure_recipes::{
+    Changes, Error, Failure, Primitives, Refusal, Root, SessionId, check, election, session,
+};
 use tenure_state::{Access, LeaseId, Machine, Revision};
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
@@ -63,7 +65,7 @@ impl Sessions for SessionService {
         // Opening a session again renews it.
         let renewed = existed.then_some(LeaseId(session.id)).into_iter();
         if !store.kill_untold(renewed, None).await.map_err(reason::from_failure)?.is_empty() {
-            return Err(reason::from_refusal(Refusal::session_gone(session.id)));
+            return Err(reason::from_refusal(Refusal::session_gone(SessionId(session.id))));
         }
 
         let header = Some(self.headers.at(Revision(revision)));
@@ -116,13 +118,14 @@ impl Sessions for SessionService {
         request: Request<FollowSessionRequest>,
     ) -> Result<Response<Self::FollowStream>, Status> {
         let author = authentication::author(&request)?;
-        let session = request.into_inner().session;
+        let session = SessionId(request.into_inner().session);
         check::session(session).map_err(reason::from_refusal)?;
 
         // Catch up first: the permission check passes for a session that this member does not know
         // yet.
         self.store.catch_up().await?;
-        let store = self.store.open(&author, claims::with_session(Claims::default(), session)).await?;
+        let store =
+            self.store.open(&author, claims::with_session(Claims::default(), session.lease())).await?;
 
         // These reports extend no grant, and each follows a change that this member has applied.
         let reports = acquisitions::follow(&store.caught_up(), &Root::server(), session);
@@ -151,7 +154,7 @@ impl Sessions for SessionService {
         request: Request<CloseSessionRequest>,
     ) -> Result<Response<CloseSessionResponse>, Status> {
         let author = authentication::author(&request)?;
-        let id = request.into_inner().session;
+        let id = SessionId(request.into_inner().session);
 
         // The writes below have no author, so the check must not rely on an outdated state.
         self.store.catch_up().await?;
@@ -163,7 +166,7 @@ impl Sessions for SessionService {
 
     async fn get(&self, request: Request<GetSessionRequest>) -> Result<Response<GetSessionResponse>, Status> {
         let author = authentication::author(&request)?;
-        let id = request.into_inner().session;
+        let id = SessionId(request.into_inner().session);
         let store = self.store.open(&author, Claims::default()).await?;
         let found = find(&store, id).await.map_err(reason::from_failure)?;
 
@@ -172,7 +175,7 @@ impl Sessions for SessionService {
         let authorizer = store.authorizer();
         let with_keys = true;
         let may_read = |access: Access<'_>, machine: &Machine| {
-            access.check_time_to_live(LeaseId(id), with_keys, machine.leases())
+            access.check_time_to_live(LeaseId(id.lease()), with_keys, machine.leases())
         };
         authorizer.check(&author, may_read).await.map_err(status::from_error)?;
         Ok(Response::new(GetSessionResponse { header: self.header(), ..found }))
@@ -185,11 +188,11 @@ impl Sessions for SessionService {
         let (store, request) = self.store.open_for(request, |_| claims::to_list("session", "")).await?;
         let limit = if request.limit == 0 { DEFAULT_PAGE_SIZE } else { request.limit };
 
-        let listed = session::list(&store, &Root::server(), request.after, limit).await;
+        let listed = session::list(&store, &Root::server(), SessionId(request.after), limit).await;
         let (sessions, next, revision) = claims::confirmed(&store, listed).await?;
 
         let header = Some(self.headers.at(Revision(revision)));
-        Ok(Response::new(ListSessionsResponse { header, sessions, next }))
+        Ok(Response::new(ListSessionsResponse { header, sessions, next: next.0 }))
     }
 
     async fn kill(
@@ -205,7 +208,7 @@ impl Sessions for SessionService {
         let killed = kill_session(store.clone(), end_record).await?;
 
         // Report how long the session's revoked grants may still block their successors.
-        let max_wait_s = revocation::session_wait_s(&store, &Root::server(), session).await;
+        let max_wait_s = revocation::session_wait_s(&store, &Root::server(), SessionId(session)).await;
         let max_wait_s = max_wait_s.map_err(reason::from_failure)?;
         Ok(Response::new(KillSessionResponse { header: self.header(), killed, max_wait_s }))
     }
@@ -228,6 +231,7 @@ impl SessionService {
         request: EndAcquisitionsRequest,
     ) -> Result<EndAcquisitionsResponse, Status> {
         let EndAcquisitionsRequest { session, acquisition_ids } = request;
+        let session = SessionId(session);
         let store = self.open_to_acknowledge(author, session).await?;
 
         let ended =
@@ -239,11 +243,11 @@ impl SessionService {
     /// Checks that the caller may acknowledge a session's revoked grants. The user who opened the
     /// session may. Others need access to it, and write permission for each lock or election
     /// concerned. A killed session has no recorded owner, so only these permissions protect it.
-    async fn open_to_acknowledge(&self, author: &Author, session: i64) -> Result<LocalStore, Status> {
-        let mut required = claims::with_session(Claims::default(), session);
+    async fn open_to_acknowledge(&self, author: &Author, session: SessionId) -> Result<LocalStore, Status> {
+        let mut required = claims::with_session(Claims::default(), session.lease());
         let store = self.store.open(author, required.clone()).await?;
 
-        if self.store.is_auth_enabled() && !store.authorizer().has_opened(author, session) {
+        if self.store.is_auth_enabled() && !store.authorizer().has_opened(author, session.lease()) {
             let barriers = acquisitions::barriers(&store, &Root::server(), session).await;
             let barriers = barriers.map_err(reason::from_failure)?;
             required.keys.extend(barriers.iter().flat_map(|key| claims::to_write_key(key).keys));
@@ -256,7 +260,7 @@ impl SessionService {
     async fn next_report(
         &self,
         store: &LocalStore,
-        session: i64,
+        session: SessionId,
         reports: &mut Reports<LocalStore>,
     ) -> Result<FollowSessionResponse, Failure> {
         let Ok(changed) = tokio::time::timeout(HEARTBEAT_INTERVAL, reports.changed()).await else {
@@ -353,7 +357,7 @@ async fn opened_by_other(
 }
 
 /// Closes a session, and returns whether it existed.
-async fn close(store: LocalStore, id: i64) -> Result<bool, Error> {
+async fn close(store: LocalStore, id: SessionId) -> Result<bool, Error> {
     // Resign and acknowledge revocations first, so that successors need not wait.
     resign(&store, id).await?;
     let unix_ms = store.unix_ms();
@@ -367,9 +371,9 @@ async fn close(store: LocalStore, id: i64) -> Result<bool, Error> {
 /// Withdraws a session's candidates from all elections. Called before the lease is revoked, so
 /// that each successor takes over in the same revision and the history records why the term
 /// ended.
-async fn resign(store: &LocalStore, session: i64) -> Result<(), Error> {
+async fn resign(store: &LocalStore, session: SessionId) -> Result<(), Error> {
     let (elections, _) = Root::server().below(&["election"]);
-    for key in store.keys_of_lease(session, &elections) {
+    for key in store.keys_of_lease(session.lease(), &elections) {
         election::leave(store, &Root::server(), &key).await?;
     }
     Ok(())
@@ -410,7 +414,7 @@ async fn respond(
     let descriptions = stream::iter(renewed).map(|(id, ttl)| async move {
         match ends.get(&id) {
             Some(end) => Ok(Beat { session: id.0, ended: Some(end.clone()), ..Beat::default() }),
-            None => describe_renewal(store, id.0, ttl, report_store).await,
+            None => describe_renewal(store, SessionId(id.0), ttl, report_store).await,
         }
     });
     let beats =
@@ -425,39 +429,40 @@ async fn respond(
 /// its successor then waits for the renewed TTL.
 async fn describe_renewal(
     store: &LocalStore,
-    session: i64,
+    session: SessionId,
     ttl: i64,
     report_store: Option<&LocalStore>,
 ) -> Result<Beat, Failure> {
+    let beat = Beat { session: session.0, ..Beat::default() };
     if ttl > 0 {
-        let Some(store) = report_store else { return Ok(Beat { session, ttl, ..Beat::default() }) };
+        let Some(store) = report_store else { return Ok(Beat { ttl, ..beat }) };
         if let Some(report) = acquisitions::report(store, &Root::server(), session).await? {
-            return Ok(Beat { session, ttl, report: Some(report), ended: None });
+            return Ok(Beat { ttl, report: Some(report), ..beat });
         }
     }
 
     // A TTL of 0 or a missing report means that the session has ended.
-    Ok(Beat { session, ended: Some(end_record(store, session).await), ..Beat::default() })
+    Ok(Beat { ended: Some(end_record(store, session).await), ..beat })
 }
 
 /// Returns the record of why a session ended. Falls back to `Expired` if the record is missing
 /// or unreadable, because the client must still learn that the session is gone.
-async fn end_record(store: &LocalStore, session: i64) -> Ended {
-    let expired = Ended { session, how: ended::How::Expired.into(), ..Ended::default() };
+async fn end_record(store: &LocalStore, session: SessionId) -> Ended {
+    let expired = Ended { session: session.0, how: ended::How::Expired.into(), ..Ended::default() };
     session::ended(store, &Root::server(), session).await.ok().flatten().unwrap_or(expired)
 }
 
 /// Looks up a session and its attached keys. For an ended session, returns why it ended.
-async fn find(store: &LocalStore, id: i64) -> Result<GetSessionResponse, Failure> {
+async fn find(store: &LocalStore, id: SessionId) -> Result<GetSessionResponse, Failure> {
     let root = Root::server();
     let with_keys = true;
-    let Some(lease) = store.lease(id, with_keys).await? else {
+    let Some(lease) = store.lease(id.lease(), with_keys).await? else {
         return Ok(GetSessionResponse { ended: Some(end_record(store, id).await), ..Default::default() });
     };
 
     // A plain lease has no session record.
     let recorded = session::get(store, &root, id).await?;
-    let session = recorded.unwrap_or(Session { id, ttl: lease.granted_s, ..Session::default() });
+    let session = recorded.unwrap_or(Session { id: id.0, ttl: lease.granted_s, ..Session::default() });
     let keys = lease.keys.into_iter();
     let belongings = keys.filter_map(|key| session::belonging(&root, key)).collect();
     Ok(GetSessionResponse {

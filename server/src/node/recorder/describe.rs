@@ -16,7 +16,6 @@ use tenure_proto::tenure::v1::{
     ElectionTerm, Ended, Health, HistoryEntry, InstanceRecord, LockBroken, LockHolding, RevocationRecord,
     Tombstone,
 };
-use tenure_recipes::key::hexadecimal;
 use tenure_recipes::layout::{ElectionKey, InstanceKey, InternalKey, LockKey, RegistryKey};
 use tenure_recipes::{Root, check};
 use tenure_state::{Previous, Records, Revision};
@@ -50,7 +49,7 @@ fn read_change(view: &View, change: &Selected) -> Vec<HistoryEntry> {
             Vec::from_iter(reader.ended_failure(service, id, change, &previous))
         }
         Some(InternalKey::Lock(name, LockKey::Holder { owner, .. })) => {
-            reader.ended_grant(grant(name, &owner.id, &previous), &hexadecimal(owner.session), change)
+            reader.ended_grant(grant(name, &owner.id, &previous), owner.session.segment().as_str(), change)
         }
         Some(InternalKey::Election(name, ElectionKey::PastTerm(_))) => vec![term(name, &event.key_value())],
         Some(_) => Vec::new(),

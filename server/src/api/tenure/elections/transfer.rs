@@ -1,16 +1,19 @@
-//! A transfer that believes only in a target that renews its session. The session of a dead candidate
-//! lasts for a TTL, and the recipe cannot tell it from a live one.
+//! Runs a transfer, and checks that its target is alive. The session of a dead candidate lasts for a
+//! TTL, so the recipe cannot tell it from a live one, and this module waits for a renewal.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures::{Stream, StreamExt, TryStreamExt, stream};
+use futures::{Stream, stream};
 use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::transfer_event::{Phase, Reason};
 use tenure_proto::tenure::v1::{ElectionHistoryRequest, ElectionTerm, TransferEvent, TransferRequest};
 use tenure_recipes::election::TransferProgress;
-use tenure_recipes::{Error, Primitives};
+use tenure_recipes::numbers::HasSession;
+use tenure_recipes::{Epoch, Error, Primitives, SessionId};
 use tenure_state::Revision;
+use tokio::time::MissedTickBehavior;
+use tokio_stream::StreamExt;
 use tonic::Status;
 
 use super::{PROGRESS_INTERVAL, elections};
@@ -27,7 +30,7 @@ struct Transfer {
     store: LocalStore,
     request: TransferRequest,
     /// The sessions of which one must be renewed before the leader is asked.
-    targets: Vec<i64>,
+    targets: Vec<SessionId>,
     progress: Option<TransferProgress<LocalStore>>,
     heard_at: Option<Duration>,
     is_requested: bool,
@@ -57,20 +60,29 @@ pub(super) async fn start(
     }
 
     let events = stream::try_unfold(transfer, async |mut transfer| {
-        Ok::<_, Error>(transfer.next().await?.map(|event| (event, transfer)))
+        let event = transfer.next().await.map_err(reason::from_error)?;
+        Ok(event.map(|event| (event, transfer)))
     });
-    let state = (events.map_err(reason::from_error).boxed(), headers, revision);
-    Ok(stream::unfold(state, async |(mut events, headers, revision)| {
-        let progress = TransferEvent { phase: Phase::Progress.into(), ..TransferEvent::default() };
-        let event =
-            tokio::time::timeout(PROGRESS_INTERVAL, events.next()).await.unwrap_or(Some(Ok(progress)))?;
+    Ok(with_progress(events, headers, revision))
+}
 
-        let revision =
-            event.as_ref().ok().and_then(|event| event.header).map_or(revision, |one| one.revision);
-        let event =
-            event.map(|event| TransferEvent { header: Some(headers.at(Revision(revision))), ..event });
-        Some((event, (events, headers, revision)))
-    }))
+/// Adds an event of the phase `Progress` after each silent [`PROGRESS_INTERVAL`], and completes the
+/// headers. An event without a revision gets the latest one, which is `revision` at first.
+fn with_progress(
+    events: impl Stream<Item = Result<TransferEvent, Status>>,
+    headers: Headers,
+    mut revision: i64,
+) -> impl Stream<Item = Result<TransferEvent, Status>> {
+    let mut silence = tokio::time::interval(PROGRESS_INTERVAL);
+    silence.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    silence.reset();
+
+    events.timeout_repeating(silence).map(move |next| {
+        let progress = TransferEvent { phase: Phase::Progress.into(), ..TransferEvent::default() };
+        let event = next.unwrap_or(Ok(progress))?;
+        revision = event.header.map_or(revision, |header| header.revision);
+        Ok(TransferEvent { header: Some(headers.at(Revision(revision))), ..event })
+    })
 }
 
 impl Transfer {
@@ -86,7 +98,7 @@ impl Transfer {
                 return Ok(Some(unheard(TransferEvent::default())));
             };
             self.heard_at = Some(self.store.now());
-            self.request.to_session_id = session;
+            self.request.to_session_id = session.0;
             self.ask_leader().await?;
         }
 
@@ -96,32 +108,34 @@ impl Transfer {
 
         let is_elected = self.is_requested && matches!(event.phase(), Phase::Committed | Phase::Forced);
         let is_fresh = self.heard_at.is_some_and(|heard_at| self.store.now() < heard_at + FRESH);
-        if is_elected && !is_fresh && !self.request.skip_delay && !self.has_lived_in(event.epoch).await? {
+        let needs_proof = is_elected && !is_fresh && !self.request.skip_delay;
+        if needs_proof && self.ends_unheard(Epoch(event.epoch)).await? {
             return Ok(Some(unheard(event)));
         }
         Ok(Some(event))
     }
 
-    /// Returns whether the leader of a new term has shown that it is alive, and waits for that if necessary.
-    async fn has_lived_in(&self, epoch: i64) -> Result<bool, Error> {
-        let Some(leader) = self.term(epoch).await?.and_then(|term| term.leader) else { return Ok(true) };
-        if leader.report.is_some() || self.wait_for_renewal(vec![leader.session_id]).await?.is_some() {
-            return Ok(true);
+    /// Waits until the leader of a new term renews or loses its session. Returns whether it has lost the
+    /// term without a sign of life. A term that is no longer on record cannot be judged, and passes.
+    async fn ends_unheard(&self, epoch: Epoch) -> Result<bool, Error> {
+        let Some(leader) = self.term(epoch).await?.and_then(|term| term.leader) else { return Ok(false) };
+        if leader.report.is_some() || self.wait_for_renewal(vec![leader.session()]).await?.is_some() {
+            return Ok(false);
         }
 
         // A leader with little work closes its session before a renewal is due.
         let end = self.term(epoch).await?.map(|term| term.end());
-        Ok(matches!(end, Some(End::Resigned | End::Transferred | End::Closed)))
+        Ok(!matches!(end, Some(End::Resigned | End::Transferred | End::Closed)))
     }
 
-    async fn term(&self, epoch: i64) -> Result<Option<ElectionTerm>, Error> {
-        let request =
-            ElectionHistoryRequest { name: self.request.name.clone(), before_epoch: epoch + 1, limit: 1 };
+    async fn term(&self, epoch: Epoch) -> Result<Option<ElectionTerm>, Error> {
+        let name = self.request.name.clone();
+        let request = ElectionHistoryRequest { name, before_epoch: epoch.next().0, limit: 1 };
         Ok(elections(&self.store).history(&request).await?.terms.pop())
     }
 
     /// Returns the first of `sessions` that is renewed from now on, or `None` if all end.
-    async fn wait_for_renewal(&self, mut sessions: Vec<i64>) -> Result<Option<i64>, Error> {
+    async fn wait_for_renewal(&self, mut sessions: Vec<SessionId>) -> Result<Option<SessionId>, Error> {
         let seconds = |count: i64| Duration::from_secs(count.try_into().unwrap_or(0));
         // The latest time at which each session expires unless it is renewed, by the Raft term in which that
         // was seen: a new leader extends all leases.
@@ -130,7 +144,7 @@ impl Transfer {
         while !sessions.is_empty() {
             for session in sessions.clone() {
                 let asked_at = self.store.now();
-                let Some(left) = self.store.time_to_live(session).await? else {
+                let Some(left) = self.store.time_to_live(session.lease()).await? else {
                     sessions.retain(|other| *other != session);
                     continue;
                 };

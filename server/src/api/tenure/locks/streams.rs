@@ -99,7 +99,7 @@ pub fn floor(headers: Headers, floor: Floor<LocalStore>) -> ResponseStream<LockT
             Err(failure) => Some((Err(reason::from_failure(failure)), None)),
             Ok((min_token, revision)) => {
                 let response =
-                    LockTokenFloorResponse { header: header(&headers, revision), floor: min_token };
+                    LockTokenFloorResponse { header: header(&headers, revision), floor: min_token.0 };
                 Some((Ok(response), Some((headers, floor))))
             }
         }
