@@ -8,6 +8,7 @@
 
 pub mod acquisitions;
 mod attempt;
+mod cached_reads;
 pub mod check;
 pub mod election;
 pub mod etcd;
@@ -23,6 +24,7 @@ pub mod patroni;
 #[doc(hidden)]
 pub mod planted;
 pub mod primitives;
+mod range_cache;
 pub mod reads;
 pub mod refusal;
 pub mod registry;
@@ -30,13 +32,11 @@ pub mod session;
 pub mod step;
 pub mod tracking;
 mod turns;
-mod view_reads;
-mod views;
 
 pub use key::Root;
 pub use numbers::{Epoch, SessionId, Token};
 pub use outage::{Cause, Outage};
 pub use primitives::{Change, Changes, EXPIRY_GRACE_MS, Failure, Primitives, TimeLeft};
+pub use range_cache::RangeCache;
 pub use refusal::{Error, Reason, Refusal};
 pub use turns::Turn;
-pub use views::Views;

@@ -10,8 +10,8 @@ use tenure_proto::mvccpb::KeyValue;
 
 use crate::key::derived_lease;
 use crate::outage::{Cause, Outage};
+use crate::range_cache::RangeCache;
 use crate::turns::Turn;
-use crate::views::Views;
 
 /// The lease id of a key that never expires.
 pub const NO_LEASE: i64 = 0;
@@ -130,12 +130,12 @@ pub trait Primitives: Clone + Send + Sync + 'static {
         0
     }
 
-    /// Returns the views that this store's readers share. Without them, each loads its own.
-    fn views(&self) -> Option<&Views> {
+    /// Returns the cache that this store's readers share. Without it, each loads its own ranges.
+    fn range_cache(&self) -> Option<&RangeCache> {
         None
     }
 
-    /// Announces work on this many entries that come from a view instead of a read. The store may
+    /// Announces work on this many entries that come from a cached range instead of a read. The store may
     /// move the caller to another thread first, as after a read of that many keys.
     fn charge(&self, _entries: usize) -> impl Future<Output = ()> + Send {
         std::future::ready(())

@@ -41,9 +41,6 @@ pub struct Campaign<P: Primitives> {
     ready: VecDeque<(i64, Event)>,
     /// No event up to this revision was missed.
     revision: i64,
-    /// This campaign completes due transitions itself; see [`Campaign::helping`].
-    reconciles: bool,
-    reconcile_due: bool,
     /// The watch has ended because the next events were compacted.
     needs_resync: bool,
 }
@@ -97,29 +94,19 @@ impl<P: Primitives> Elections<P> {
             is_key_deleted: false,
             ready,
             revision: state.revision,
-            reconciles: false,
-            reconcile_due: false,
             needs_resync: false,
         })
     }
 }
 
 impl<P: Primitives> Campaign<P> {
-    /// Makes the campaign run the election's due transitions itself. Use this with a store that has
-    /// no server-side reconciler.
-    pub fn helping(mut self) -> Campaign<P> {
-        self.reconciles = true;
-        self
-    }
-
     /// Returns the revision up to which no event was missed.
     pub fn revision(&self) -> i64 {
         self.revision
     }
 
     /// Returns the next event and its revision, or `None` after [`Event::Ended`]. Cancel-safe.
-    /// Before it reports a deposition, deletes the key that records it. A reconciling campaign also
-    /// runs due transitions while it waits.
+    /// Before it reports a deposition, deletes the key that records it.
     pub async fn next(&mut self) -> Result<Option<(i64, Event)>, Failure> {
         loop {
             // The event is removed from the queue only after this await, for cancel safety.
@@ -143,10 +130,6 @@ impl<P: Primitives> Campaign<P> {
                     Err(Failure::Compacted { .. }) => self.needs_resync = true,
                     result => result?,
                 },
-                Phase::Waiting | Phase::Leading(_) if self.reconcile_due => {
-                    self.elections.run_due_transitions(&self.keys).await?;
-                    self.reconcile_due = false;
-                }
                 Phase::Waiting | Phase::Leading(_) => match self.changes.next().await {
                     Ok(change) => self.apply(&change),
                     Err(Failure::Compacted { .. }) => self.needs_resync = true,
@@ -158,7 +141,7 @@ impl<P: Primitives> Campaign<P> {
 
     /// Returns whether the watch of the candidate's key no longer suffices.
     fn needs_all_keys(&self) -> bool {
-        !self.watches_all && (self.is_key_deleted || self.reconciles || self.tracker.phase != Phase::Waiting)
+        !self.watches_all && (self.is_key_deleted || self.tracker.phase != Phase::Waiting)
     }
 
     /// Replaces the watch by one of all the election's keys, after the last revision applied.
@@ -169,8 +152,7 @@ impl<P: Primitives> Campaign<P> {
         Ok(())
     }
 
-    /// Applies a watched change and queues the resulting campaign event, if any. For a reconciling
-    /// campaign, also schedules a reconciliation after a deletion.
+    /// Applies a watched change and queues the resulting campaign event, if any.
     fn apply(&mut self, change: &Change) {
         let has_deletion = change.events.iter().any(|event| event.r#type() == EventType::Delete);
         if has_deletion && !self.watches_all {
@@ -181,9 +163,6 @@ impl<P: Primitives> Campaign<P> {
         }
 
         self.revision = change.revision;
-        // A deleted key may be an expired session or timer, which can make a transition due.
-        self.reconcile_due |= self.reconciles && has_deletion;
-
         let next_event = self.tracker.apply(&self.keys, change);
         self.ready.extend(next_event.map(|event| (change.revision, event)));
     }

@@ -38,7 +38,7 @@ pub struct QueuePlace {
 
 /// Result of waiting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Turn {
+pub enum Waited {
     /// At this revision the key existed and was first.
     Front { revision: i64 },
     /// The key is gone: its lease ended, or a client deleted it.
@@ -119,9 +119,9 @@ fn entry_lost_error() -> Failure {
 }
 
 /// Waits until the waiter reaches the front of the queue or the waiter's key is deleted.
-pub async fn wait<P: Primitives>(primitives: &P, waiter: &QueuePlace) -> Result<Turn, Failure> {
+pub async fn wait<P: Primitives>(primitives: &P, waiter: &QueuePlace) -> Result<Waited, Failure> {
     let Some(mut predecessor) = waiter.predecessor.clone() else {
-        return Ok(Turn::Front { revision: waiter.revision });
+        return Ok(Waited::Front { revision: waiter.revision });
     };
     let mut read_revision = waiter.revision;
     let mut entry_watch = primitives.watch(waiter.key.to_vec(), Vec::new(), read_revision + 1).await?;
@@ -132,7 +132,7 @@ pub async fn wait<P: Primitives>(primitives: &P, waiter: &QueuePlace) -> Result<
         // Wait until the predecessor is deleted or one of the watches fails.
         let result = loop {
             match select_biased(entry_watch.next(), predecessor_watch.next()).await {
-                Selected::Entry(Ok(change)) if has_delete(&change) => return Ok(Turn::Gone),
+                Selected::Entry(Ok(change)) if has_delete(&change) => return Ok(Waited::Gone),
                 Selected::Predecessor(Ok(change)) if has_delete(&change) => break Ok(()),
                 // A new value does not change the order.
                 Selected::Entry(Ok(_)) | Selected::Predecessor(Ok(_)) => {}
@@ -148,11 +148,11 @@ pub async fn wait<P: Primitives>(primitives: &P, waiter: &QueuePlace) -> Result<
         // The predecessor may have left from the middle of the queue, so look for the next one.
         let position = read_position(primitives, &waiter.name, &waiter.key, waiter.create_revision).await?;
         let Some(Position { predecessor: next_predecessor, revision }) = position else {
-            return Ok(Turn::Gone);
+            return Ok(Waited::Gone);
         };
         predecessor = match next_predecessor {
             Some(key) => key,
-            None => return Ok(Turn::Front { revision }),
+            None => return Ok(Waited::Front { revision }),
         };
 
         // The compaction may have ended either watch. The predecessor's is restarted in any case.

@@ -16,8 +16,8 @@ use crate::key::Root;
 use crate::numbers::Token;
 use crate::pager::Pager;
 use crate::primitives::{Change, Failure, Primitives};
+use crate::range_cache::State;
 use crate::reads::{Freshness, Reads, decode, range_request};
-use crate::views::State;
 
 /// Maximum number of locks per page.
 pub const PAGE_MAX: i64 = 1_000;

@@ -7,13 +7,13 @@ use tenure_proto::tenure::v1::LockSummary;
 
 use super::inspect_many::Overview;
 use super::keys::KIND;
+use crate::cached_reads::{CachedRead, LATEST};
 use crate::check;
 use crate::key::{Root, end_of_prefix};
 use crate::primitives::{Changes, Failure, Primitives};
+use crate::range_cache::CachedRange;
 use crate::reads::Freshness;
 use crate::refusal::Error;
-use crate::view_reads::{LATEST, ViewRead};
-use crate::views::View;
 
 /// Maximum number of locks per message of the initial state.
 const LOCKS_PER_MESSAGE: usize = 500;
@@ -22,7 +22,7 @@ pub struct LocksWatch<P: Primitives> {
     primitives: P,
     root: Root,
     range: (Vec<u8>, Vec<u8>),
-    view: Option<(Arc<View<Overview>>, P::Changes)>,
+    cached: Option<(Arc<CachedRange<Overview>>, P::Changes)>,
     /// The name after which the initial state continues, or `None` once that is complete.
     cursor: Option<String>,
     reset: bool,
@@ -56,7 +56,7 @@ pub fn watch<P: Primitives>(
 
     let primitives = primitives.clone();
     let root = root.clone();
-    Ok(LocksWatch { primitives, root, range, view: None, cursor: None, reset: false })
+    Ok(LocksWatch { primitives, root, range, cached: None, cursor: None, reset: false })
 }
 
 impl<P: Primitives> LocksWatch<P> {
@@ -64,16 +64,16 @@ impl<P: Primitives> LocksWatch<P> {
     /// `reset` set in the first batch.
     pub async fn next(&mut self) -> Result<LockUpdate, Failure> {
         loop {
-            let Some((view, changes)) = &mut self.view else {
+            let Some((cached, changes)) = &mut self.cached else {
                 self.start().await?;
                 continue;
             };
 
             // Send the initial state first, in batches.
             if let Some(cursor) = self.cursor.take() {
-                let mut names = view.state.names_after(cursor);
+                let mut names = cached.state.names_after(cursor);
                 let locks: Vec<_> =
-                    names.by_ref().take(LOCKS_PER_MESSAGE).map(|name| view.state.summary(name)).collect();
+                    names.by_ref().take(LOCKS_PER_MESSAGE).map(|name| cached.state.summary(name)).collect();
                 self.cursor = names.next().and(locks.last()).map(|last| last.name.clone());
 
                 let reset = std::mem::take(&mut self.reset);
@@ -81,23 +81,23 @@ impl<P: Primitives> LocksWatch<P> {
                     locks,
                     complete: self.cursor.is_none(),
                     reset,
-                    revision: view.revision,
+                    revision: cached.revision,
                 });
             }
 
             match changes.next().await {
                 Ok(change) => {
-                    let names = view.state.affected(&self.root, &change);
-                    *view = view.advance(change.revision, |overview| {
+                    let names = cached.state.affected(&self.root, &change);
+                    *cached = cached.advance(change.revision, |overview| {
                         overview.follow(&self.root, &change).map(drop)
                     })?;
                     if !names.is_empty() {
-                        let locks = names.iter().map(|name| view.state.summary(name)).collect();
+                        let locks = names.iter().map(|name| cached.state.summary(name)).collect();
                         return Ok(LockUpdate { locks, revision: change.revision, ..LockUpdate::default() });
                     }
                 }
                 Err(Failure::Compacted { .. }) => {
-                    self.view = None;
+                    self.cached = None;
                     self.reset = true;
                 }
                 Err(failure) => return Err(failure),
@@ -108,13 +108,13 @@ impl<P: Primitives> LocksWatch<P> {
     /// Reads the initial state, and watches the changes after it.
     async fn start(&mut self) -> Result<(), Failure> {
         let (primitives, root, range) = (&self.primitives, &self.root, &self.range);
-        let read = ViewRead { primitives, range, revision: LATEST, freshness: Freshness::Linearizable };
-        let view =
-            read.run_in_turn(|freshness| Overview::load(primitives, root, range.clone(), freshness)).await?;
+        let read = CachedRead { primitives, range, revision: LATEST, freshness: Freshness::Linearizable };
+        let cached =
+            read.run_serially(|freshness| Overview::load(primitives, root, range.clone(), freshness)).await?;
 
         let (from, to) = range.clone();
-        let changes = primitives.watch(from, to, view.revision + 1).await?;
-        self.view = Some((view, changes));
+        let changes = primitives.watch(from, to, cached.revision + 1).await?;
+        self.cached = Some((cached, changes));
         self.cursor = Some(String::new());
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Adds the failed absent instances and the hosts to a view, for a lookup with `detail`.
+//! Adds the failed absent instances and the hosts to a cached range, for a lookup with `detail`.
 //! Both depend on the whole range, so the pages of a lookup share them.
 
 use std::sync::Arc;
@@ -13,8 +13,8 @@ use super::instance::StoredInstance;
 use super::lookup::Scan;
 use super::mirror::{Mirror, MirroredInstance, Place};
 use crate::primitives::{Failure, Primitives};
+use crate::range_cache::{CachedRange, Series, State};
 use crate::reads::Freshness;
-use crate::views::{Series, State, View};
 
 #[derive(Clone)]
 pub(super) struct Detail {
@@ -22,7 +22,7 @@ pub(super) struct Detail {
     pub mirror: Mirror,
     hosts: Arc<HostIndex>,
     /// Kept for the next page, which would otherwise load it again.
-    _view: Arc<View<Mirror>>,
+    _cached: Arc<CachedRange<Mirror>>,
 }
 
 impl State for Detail {
@@ -49,24 +49,25 @@ impl Detail {
 }
 
 impl<P: Primitives> Registry<P> {
-    /// Returns the detail of `view`, which must be the one of `services`.
+    /// Returns the detail of `cached`, which must be the one of `services`.
     pub(super) async fn detail(
         &self,
         services: Option<&ServiceRange>,
-        view: &Arc<View<Mirror>>,
-    ) -> Result<Arc<View<Detail>>, Failure> {
+        cached: &Arc<CachedRange<Mirror>>,
+    ) -> Result<Arc<CachedRange<Detail>>, Failure> {
         let range = match services.and_then(|services| services.which.as_ref()) {
             Some(Which::Service(service)) => self.keys.departures(service),
             Some(Which::Prefix(prefix)) => self.keys.all_departures(prefix),
             None => self.keys.all_departures(""),
         };
-        let series = self.primitives.views().map_or_else(Series::<Detail>::new, |views| views.series(&range));
-        if let Some(detail) = series.at(view.revision) {
+        let series =
+            self.primitives.range_cache().map_or_else(Series::<Detail>::new, |cache| cache.series(&range));
+        if let Some(detail) = series.at(cached.revision) {
             self.primitives.charge(detail.state.entries().size()).await;
             return Ok(detail);
         }
 
-        let mut mirror = view.state.clone();
+        let mut mirror = cached.state.clone();
         let add_absent = |kv| {
             if let Some(stored) = StoredInstance::decode(kv).filter(|stored| stored.record.failed) {
                 let place = (stored.registration().service.clone(), stored.registration().id.clone());
@@ -74,13 +75,13 @@ impl<P: Primitives> Registry<P> {
                     .add_if_missing(place, Instance { absent: true, stale: false, ..stored.instance(false) });
             }
         };
-        self.scan(&range, view.revision, Freshness::Serializable, Scan::WithValues, add_absent).await?;
+        self.scan(&range, cached.revision, Freshness::Serializable, Scan::WithValues, add_absent).await?;
 
         let mut hosts = HostIndex::default();
         for (_, instance) in mirror.after(Place::default()) {
             hosts.add(&names_of(instance));
         }
-        Ok(series.add(view.revision, Detail { mirror, hosts: Arc::new(hosts), _view: view.clone() }))
+        Ok(series.add(cached.revision, Detail { mirror, hosts: Arc::new(hosts), _cached: cached.clone() }))
     }
 }
 

@@ -11,11 +11,11 @@ use super::keys::Range;
 use super::mirror::{Delta, Mirror, Place};
 use super::selector::selects;
 use super::validate;
+use crate::cached_reads::CachedRead;
 use crate::primitives::{Changes, Failure, Primitives};
+use crate::range_cache::CachedRange;
 use crate::reads::Freshness;
 use crate::refusal::Error;
-use crate::view_reads::ViewRead;
-use crate::views::View;
 
 /// Size at which a part of a snapshot is full, in bytes.
 const PART_BYTES: usize = 32 << 10;
@@ -53,12 +53,12 @@ enum State<P: Primitives> {
         after: i64,
     },
     Snapshot {
-        view: Arc<View<Mirror>>,
+        cached: Arc<CachedRange<Mirror>>,
         /// The place after which the next part starts, or `None` after the last part.
         cursor: Option<Place>,
     },
     Following {
-        view: Arc<View<Mirror>>,
+        cached: Arc<CachedRange<Mirror>>,
         changes: P::Changes,
     },
 }
@@ -101,19 +101,19 @@ impl<P: Primitives> Follow<P> {
                         result => result?,
                     },
                 },
-                State::Following { view, changes } => {
+                State::Following { cached, changes } => {
                     if let Some(update) = self.pending.take() {
                         return Ok(update);
                     }
 
                     match changes.next().await {
                         Ok(change) => {
-                            let Ok(next) = view.advance(change.revision, |mirror| {
+                            let Ok(next) = cached.advance(change.revision, |mirror| {
                                 mirror.update(&change);
                                 Ok::<(), !>(())
                             });
-                            let instance_changes = view.state.differences(&next.state, &change);
-                            *view = next;
+                            let instance_changes = cached.state.differences(&next.state, &change);
+                            *cached = next;
 
                             self.reported_revision = change.revision;
                             let delta = Delta::of(change.revision, instance_changes, &self.selector);
@@ -156,44 +156,44 @@ impl<P: Primitives> Follow<P> {
         let State::Begin { after } = self.state else { return Ok(None) };
         let (registry, range) = (&self.registry, &self.range);
 
-        let read = ViewRead {
+        let read = CachedRead {
             primitives: &registry.primitives,
             range,
             revision: after,
             freshness: Freshness::Linearizable,
         };
-        let loaded = read.run_in_turn(|freshness| registry.load(range, after, freshness)).await;
-        let view = match loaded {
-            Ok(view) => view,
+        let loaded = read.run_serially(|freshness| registry.load(range, after, freshness)).await;
+        let cached = match loaded {
+            Ok(cached) => cached,
             Err(Failure::Compacted { at }) if after != 0 => return Ok(Some(self.reset(at))),
             // The revision never existed here, for example after a restore from a backup.
             Err(Failure::Invalid(_)) if after != 0 => return Ok(Some(self.reset(0))),
             Err(failure) => return Err(failure),
         };
-        let revision = view.revision;
+        let revision = cached.revision;
         self.reported_revision = revision;
 
         // A resuming client already has these instances, so send no snapshot parts.
         if after != 0 {
             // Keep a pending `End`, which remains if `start_watch` failed after a snapshot.
             self.pending.get_or_insert(Update::Resumed(revision));
-            self.state = State::Snapshot { view, cursor: None };
+            self.state = State::Snapshot { cached, cursor: None };
             return Ok(None);
         }
 
         self.pending = Some(Update::End(revision));
-        self.state = State::Snapshot { view, cursor: Some(Place::default()) };
+        self.state = State::Snapshot { cached, cursor: Some(Place::default()) };
         Ok(None)
     }
 
     /// Takes the next part of a loaded snapshot without copying its instances, or returns `None` if
     /// no part is due. A part may be empty. [`Follow::next`] returns the parts that are not taken.
     pub fn next_part(&mut self) -> Option<Vec<Arc<Instance>>> {
-        let State::Snapshot { view, cursor } = &mut self.state else { return None };
+        let State::Snapshot { cached, cursor } = &mut self.state else { return None };
 
         let mut part = Vec::new();
         let mut bytes = 0;
-        for (index, (place, instance)) in view.state.after(cursor.take()?).enumerate() {
+        for (index, (place, instance)) in cached.state.after(cursor.take()?).enumerate() {
             if selects(&self.selector, instance) {
                 bytes += instance.encoded_len();
                 part.push(instance.clone());
@@ -210,10 +210,10 @@ impl<P: Primitives> Follow<P> {
     async fn start_watch(&mut self) -> Result<(), Failure> {
         // If the call fails or is cancelled, the next one loads the same revision again.
         let previous = std::mem::replace(&mut self.state, State::Begin { after: self.reported_revision });
-        if let State::Snapshot { view, .. } = previous {
+        if let State::Snapshot { cached, .. } = previous {
             let (key, range_end) = self.range.clone();
             let changes = self.registry.primitives.watch(key, range_end, self.reported_revision + 1).await?;
-            self.state = State::Following { view, changes };
+            self.state = State::Following { cached, changes };
         }
         Ok(())
     }

@@ -16,14 +16,14 @@ use super::policy;
 use super::selector::selects;
 use super::validate;
 use super::{Attempts, Registry, response_header};
+use crate::cached_reads::CachedRead;
+pub(super) use crate::cached_reads::LATEST;
 use crate::key::key_after;
 use crate::pager::Pager;
 use crate::primitives::{Failure, Primitives};
+use crate::range_cache::CachedRange;
 use crate::reads::{Freshness, range_request};
 use crate::refusal::Error;
-pub(super) use crate::view_reads::LATEST;
-use crate::view_reads::ViewRead;
-use crate::views::View;
 
 /// Maximum number of keys per range request.
 pub(super) const KEYS_PER_READ: i64 = 2_000;
@@ -32,22 +32,22 @@ const DEFAULT_SERVICES_LIMIT: u32 = 100;
 
 /// The instances of one service at one revision, shared with the member's other readers.
 #[derive(Clone)]
-pub struct ServiceView {
+pub struct CachedService {
     range: Range,
-    view: Arc<View<Mirror>>,
+    cached: Arc<CachedRange<Mirror>>,
 }
 
-impl ServiceView {
+impl CachedService {
     /// Returns the routable instances, ordered by id.
     pub fn routable(&self) -> impl Iterator<Item = &Instance> {
-        let instances = self.view.state.after(Place::default()).map(|(_, instance)| &**instance);
+        let instances = self.cached.state.after(Place::default()).map(|(_, instance)| &**instance);
         instances.filter(|instance| instance.routable)
     }
 
     /// Returns true only if the service has not changed in the store since it was read.
     pub fn is_current(&self, primitives: &impl Primitives) -> bool {
-        let revision = self.view.revision;
-        primitives.views().is_some_and(|views| views.is_unchanged(&self.range, revision, revision))
+        let revision = self.cached.revision;
+        primitives.range_cache().is_some_and(|cache| cache.is_unchanged(&self.range, revision, revision))
     }
 }
 
@@ -68,11 +68,11 @@ impl<P: Primitives> Registry<P> {
         let range = self.range_of(request.services.as_ref());
         // The default cursor precedes all instances, and its revision selects the latest state.
         let after = request.after.unwrap_or_default();
-        let view = self.view(&range, after.revision, freshness).await?;
-        let revision = view.revision;
+        let cached = self.cached(&range, after.revision, freshness).await?;
+        let revision = cached.revision;
         let services = request.services.as_ref();
-        let detail = if request.detail { Some(self.detail(services, &view).await?) } else { None };
-        let mirror = detail.as_ref().map_or(&view.state, |detail| &detail.state.mirror);
+        let detail = if request.detail { Some(self.detail(services, &cached).await?) } else { None };
+        let mirror = detail.as_ref().map_or(&cached.state, |detail| &detail.state.mirror);
 
         let limit = if request.limit == 0 { INSTANCES_MAX } else { request.limit } as usize;
         let selector = request.selector.unwrap_or_default();
@@ -91,9 +91,9 @@ impl<P: Primitives> Registry<P> {
             selected.iter_mut().for_each(|instance| detail.state.fill_hosts(instance));
         }
 
-        match (self.primitives.views(), &detail) {
-            (Some(views), Some(detail)) => views.keep(detail, has_more),
-            (Some(views), None) => views.keep(&view, has_more),
+        match (self.primitives.range_cache(), &detail) {
+            (Some(cache), Some(detail)) => cache.keep(detail, has_more),
+            (Some(cache), None) => cache.keep(&cached, has_more),
             (None, _) => {}
         }
         let next = selected.last().filter(|_| has_more).map(|last| {
@@ -104,7 +104,7 @@ impl<P: Primitives> Registry<P> {
         let mut services: Vec<&str> = selected.iter().map(|instance| sort_key(instance).0).collect();
         services.dedup();
         let protection_of = |service: &str| {
-            let protection = view.state.protection_status(service)?;
+            let protection = cached.state.protection_status(service)?;
             Some(ProtectedService { service: service.to_owned(), protection: Some(protection) })
         };
         let protections = services.into_iter().filter_map(protection_of).collect();
@@ -113,14 +113,14 @@ impl<P: Primitives> Registry<P> {
 
     /// Returns the routable instances of a service, from this member's state.
     pub async fn routable(&self, service: &str) -> Result<Vec<Instance>, Failure> {
-        Ok(self.service_view(service).await?.routable().cloned().collect())
+        Ok(self.cached_service(service).await?.routable().cloned().collect())
     }
 
     /// Returns the instances of a service, from this member's state.
-    pub async fn service_view(&self, service: &str) -> Result<ServiceView, Failure> {
+    pub async fn cached_service(&self, service: &str) -> Result<CachedService, Failure> {
         let range = self.keys.service(service);
-        let view = self.view(&range, LATEST, Freshness::Serializable).await?;
-        Ok(ServiceView { range, view })
+        let cached = self.cached(&range, LATEST, Freshness::Serializable).await?;
+        Ok(CachedService { range, cached })
     }
 
     /// Lists services by name, each with its counts.
@@ -140,8 +140,8 @@ impl<P: Primitives> Registry<P> {
         for kv in &response.kvs {
             let Some(name) = self.keys.parse_policy_key(&kv.key) else { continue };
             // The leader has confirmed the revision, and need not be asked again for each service.
-            let view = self.view(&self.keys.service(&name), revision, Freshness::Serializable).await?;
-            services.push(service_summary(name, kv, &view.state));
+            let cached = self.cached(&self.keys.service(&name), revision, Freshness::Serializable).await?;
+            services.push(service_summary(name, kv, &cached.state));
         }
         Ok(ListServicesResponse { header: response_header(revision), services, more: response.more })
     }
@@ -154,14 +154,14 @@ impl<P: Primitives> Registry<P> {
         }
     }
 
-    /// Returns the view of a range at the given revision or [`LATEST`].
-    async fn view(
+    /// Returns a range at the given revision or [`LATEST`].
+    async fn cached(
         &self,
         range: &Range,
         revision: i64,
         freshness: Freshness,
-    ) -> Result<Arc<View<Mirror>>, Failure> {
-        let read = ViewRead { primitives: &self.primitives, range, revision, freshness };
+    ) -> Result<Arc<CachedRange<Mirror>>, Failure> {
+        let read = CachedRead { primitives: &self.primitives, range, revision, freshness };
         read.run(|freshness| self.load(range, revision, freshness)).await
     }
 

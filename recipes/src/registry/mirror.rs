@@ -17,7 +17,7 @@ use super::instance::StoredInstance;
 use super::keys::{InstanceKey, Keys, ParsedKey, ServiceKey};
 use super::selector::selects;
 use crate::primitives::Change;
-use crate::views::State;
+use crate::range_cache::State;
 
 /// A service and an instance's id.
 pub(super) type Place = (String, String);

@@ -1,50 +1,26 @@
-//! Registers, updates and deregisters instances. A later incarnation, then a later sequence,
+//! Registers and updates instances. A later incarnation, then a later sequence,
 //! overwrites an earlier one, never the reverse. A retry detects what the first attempt did.
 
 use prost::Message;
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::register_response::Outcome;
 use tenure_proto::tenure::v1::{
-    DeregisterRequest, DeregisterResponse, Health, Instance, InstanceOverrides, InstanceRecord,
-    RegisterRequest, RegisterResponse, Registration, ServicePolicy, Tombstone, deregister_response,
+    Health, Instance, InstanceOverrides, InstanceRecord, RegisterRequest, RegisterResponse, Registration,
+    ServicePolicy,
 };
 
 use super::instance::{self, StoredInstance};
+use super::instance_state::InstanceState;
 use super::keys::InstanceKey;
 use super::policy::{self, Policy};
 use super::{Attempts, Registry, response_header};
-use super::{host_drains, overrides, remote};
+use super::{host_drains, remote};
 use super::{projection, validate};
 use crate::attempt::Attempt;
 use crate::numbers::HasSession;
 use crate::primitives::{Failure, NO_LEASE, Primitives, has_space};
-use crate::reads::{Freshness, Reads};
 use crate::refusal::{Error, Reason, Refusal};
 use crate::step::Step;
-
-/// State of one instance at one revision.
-struct InstanceState {
-    revision: i64,
-    stored: Option<StoredInstance>,
-    alive: Option<KeyValue>,
-    tombstone: Option<KeyValue>,
-    policy: Option<KeyValue>,
-    saved_overrides: Option<KeyValue>,
-    drain_timer: Option<KeyValue>,
-    /// The keys of the drains that its hosts can have, with their values.
-    host_drains: Vec<(Vec<u8>, Option<KeyValue>)>,
-}
-
-impl InstanceState {
-    /// Returns the operator's settings, from the record or else from before the instance left.
-    fn overrides(&self) -> InstanceOverrides {
-        match (&self.stored, &self.saved_overrides) {
-            (Some(stored), _) => overrides::from_record(&stored.record),
-            (None, Some(saved)) => overrides::restore(saved, self.drain_timer.is_some()),
-            (None, None) => InstanceOverrides::default(),
-        }
-    }
-}
 
 /// The lease that keeps an instance alive.
 #[derive(Clone, Copy)]
@@ -339,190 +315,6 @@ impl<P: Primitives> Registry<P> {
         self.mark_standby(&mut step, &registration.service, record);
         step
     }
-
-    /// Removes an instance. Leaves a tombstone, so that a delayed registration cannot bring the
-    /// instance back.
-    pub async fn deregister(&self, request: DeregisterRequest) -> Result<DeregisterResponse, Error> {
-        validate::deregister(&request)?;
-
-        let mut attempts = Attempts::default();
-        loop {
-            match self.try_deregister(&request).await {
-                Ok(Attempt::Done(response)) => return Ok(response),
-                Ok(Attempt::Retry) => attempts.record_conflict()?,
-                // The tombstone's lease has just expired, or the response was lost.
-                Err(failure @ (Failure::LeaseUnknown | Failure::Unknown(_))) => {
-                    attempts.record_failure(failure)?
-                }
-                Err(failure) => return Err(failure.into()),
-            }
-        }
-    }
-
-    /// Reads the instance and makes one attempt to replace it with a tombstone.
-    async fn try_deregister(
-        &self,
-        request: &DeregisterRequest,
-    ) -> Result<Attempt<DeregisterResponse>, Failure> {
-        use deregister_response::Outcome;
-        let respond = |revision, outcome: Outcome| DeregisterResponse {
-            header: response_header(revision),
-            outcome: outcome.into(),
-        };
-
-        let state = self.read_instance_state(&request.service, &request.id, Vec::new()).await?;
-        let Some(stored) = &state.stored else {
-            let Some(revision) = self.deregister_absent(request, &state).await? else {
-                return Ok(Attempt::Retry);
-            };
-            return Ok(Attempt::Done(respond(revision, Outcome::Deregistered)));
-        };
-
-        // An operator passes the incarnation 0, which matches any instance.
-        let is_operator = request.incarnation == 0;
-        if !is_operator && stored.incarnation() > request.incarnation {
-            return Ok(Attempt::Done(respond(state.revision, Outcome::Superseded)));
-        }
-
-        // The new tombstone must reject every incarnation seen so far.
-        let tombstone_incarnation = incarnation_of(state.tombstone.as_ref());
-        let incarnation = stored.incarnation().max(request.incarnation).max(tombstone_incarnation);
-        let lease = self.lease_for_tombstone(stored, state.alive.is_some()).await?;
-        let tombstone = Tombstone { incarnation, by_operator: is_operator };
-        let mut step = Step::default();
-        self.remove(&mut step, stored, &tombstone, lease);
-
-        // An operator removes the id with its settings. A process that leaves may return.
-        let overrides_lease = if is_operator {
-            self.forget(&mut step, &request.service, &request.id);
-            None
-        } else {
-            let record = &stored.record;
-            let is_intended = instance::is_starting(record) || record.drain.is_some() || record.maintenance;
-            let failed = record.health() == Health::Critical && !is_intended;
-            let health_since_unix_ms = if failed { record.health_since_unix_ms } else { self.now_unix_ms() };
-            let departure = InstanceRecord { failed, health_since_unix_ms, ..record.clone() };
-            self.record_departures(&mut step, &request.service, vec![departure]).await?;
-            self.save_overrides(&mut step, record).await?
-        };
-        let Some(revision) = step.commit(&self.primitives).await? else {
-            self.discard_lease(overrides_lease).await;
-            return Ok(Attempt::Retry);
-        };
-        Ok(Attempt::Done(respond(revision, Outcome::Deregistered)))
-    }
-
-    /// Deregisters an instance without a record. Returns the revision, or `None` after a conflict.
-    async fn deregister_absent(
-        &self,
-        request: &DeregisterRequest,
-        state: &InstanceState,
-    ) -> Result<Option<i64>, Failure> {
-        let instance_key = self.keys.instance_key(InstanceKey::Instance, &request.service, &request.id);
-        let mut step = Step::default();
-        step.require_absent(instance_key);
-
-        // An operator, who passes the incarnation 0, also removes the saved overrides and a departure.
-        if request.incarnation == 0 {
-            self.forget(&mut step, &request.service, &request.id);
-            let committed = step.commit(&self.primitives).await?;
-            if committed.is_some() {
-                self.discard_lease(state.saved_overrides.as_ref().map(|saved| saved.lease)).await;
-            }
-            return Ok(committed);
-        }
-        // Nothing to write: a tombstone covers this incarnation. A full store refuses a delayed
-        // registration without a tombstone.
-        let is_covered = incarnation_of(state.tombstone.as_ref()) >= request.incarnation;
-        if is_covered || !has_space(&self.primitives).await? {
-            return Ok(Some(state.revision));
-        }
-
-        // A registration may still be in flight, so leave a tombstone that rejects it.
-        let policy = Policy::from_stored(state.policy.as_ref());
-        let (lease, _) = self.grant_lease(policy.ttl_s).await?;
-        let tombstone = self.keys.instance_key(InstanceKey::Tombstone, &request.service, &request.id);
-        step.require_as_read(tombstone.clone(), state.tombstone.as_ref());
-        step.put(tombstone, &Tombstone { incarnation: request.incarnation, by_operator: false }, lease);
-        step.commit(&self.primitives).await
-    }
-
-    /// Adds the deletion of the keys that would outlast an instance's record.
-    pub(super) fn forget(&self, step: &mut Step, service: &str, id: &str) {
-        step.delete(self.keys.instance_key(InstanceKey::Overrides, service, id));
-        step.delete(self.keys.instance_key(InstanceKey::DrainTimer, service, id));
-        step.delete(self.keys.departure(service, id));
-        step.delete(self.keys.losses(service));
-    }
-
-    /// Returns a lease for the tombstone. The instance's own lease can be reused, as no one renews
-    /// it any more. Renews a reused lease, and otherwise grants a new one.
-    pub(super) async fn lease_for_tombstone(
-        &self,
-        stored: &StoredInstance,
-        alive: bool,
-    ) -> Result<i64, Failure> {
-        if alive && stored.has_own_lease() {
-            let is_renewed = self.primitives.keep_alive(stored.record.lease).await?.is_some();
-            if is_renewed {
-                return Ok(stored.record.lease);
-            }
-        }
-
-        let (lease, _) = self.grant_lease(stored.record.ttl_s).await?;
-        Ok(lease)
-    }
-
-    /// Makes `step` delete an instance and leave a tombstone.
-    pub(super) fn remove(&self, step: &mut Step, stored: &StoredInstance, tombstone: &Tombstone, lease: i64) {
-        let registration = stored.registration();
-        let key = |kind| self.keys.instance_key(kind, &registration.service, &registration.id);
-        stored.require_unchanged(step);
-        step.put(key(InstanceKey::Tombstone), tombstone, lease);
-        for kind in [InstanceKey::Instance, InstanceKey::Alive, InstanceKey::Loss, InstanceKey::Draining] {
-            step.delete(key(kind));
-        }
-
-        // A persistent drain continues on its timer if the instance returns.
-        if !stored.record.drain.as_ref().is_some_and(|drain| drain.persistent) {
-            step.delete(key(InstanceKey::DrainTimer));
-        }
-        projection::project(step, Some(&stored.record), None);
-    }
-
-    async fn read_instance_state(
-        &self,
-        service: &str,
-        id: &str,
-        host_keys: Vec<Vec<u8>>,
-    ) -> Result<InstanceState, Failure> {
-        let key = |kind| self.keys.instance_key(kind, service, id);
-        let mut keys = vec![
-            key(InstanceKey::Instance),
-            key(InstanceKey::Alive),
-            key(InstanceKey::Tombstone),
-            self.keys.policy(service),
-            key(InstanceKey::Overrides),
-            key(InstanceKey::DrainTimer),
-        ];
-        keys.extend_from_slice(&host_keys);
-
-        let found = Reads::default().keys(keys).run(&self.primitives, Freshness::Linearizable).await?;
-        let revision = found.revision;
-        let mut kvs = found.into_singles();
-        let [instance, alive, tombstone, policy, saved_overrides, drain_timer] =
-            std::array::from_fn(|_| kvs.next().flatten());
-        Ok(InstanceState {
-            revision,
-            stored: instance.and_then(StoredInstance::decode),
-            alive,
-            tombstone,
-            policy,
-            saved_overrides,
-            drain_timer,
-            host_drains: host_keys.into_iter().zip(kvs).collect(),
-        })
-    }
 }
 
 /// Returns the TTL for a registration's lease: its own, or else that of the service's policy.
@@ -554,7 +346,7 @@ fn decide(
     registration: &Registration,
     ttl_s: i64,
 ) -> Verdict {
-    if incarnation_of(state.tombstone.as_ref()) >= registration.incarnation {
+    if state.tombstone_incarnation() >= registration.incarnation {
         return Verdict::Respond(Outcome::Deregistered);
     }
     let Some(stored) = &state.stored else { return Verdict::Write { keeps_lease: false } };
@@ -601,11 +393,6 @@ fn continues(stored: &StoredInstance, registration: &Registration) -> bool {
     let is_same_target =
         previous.remote && registration.remote && previous.endpoints == registration.endpoints;
     previous.incarnation == registration.incarnation || is_same_target && !stored.record.lost
-}
-
-/// Returns a tombstone's incarnation, or 0 without one.
-fn incarnation_of(tombstone: Option<&KeyValue>) -> i64 {
-    tombstone.and_then(|kv| Tombstone::decode(kv.value.clone()).ok()).unwrap_or_default().incarnation
 }
 
 fn register_response(

@@ -239,13 +239,13 @@ impl Directory {
         endpoint: Option<&str>,
     ) -> Result<Arc<Targets>, Failure> {
         let load = async {
-            let loaded = Service::new(self.registry.service_view(service).await?);
+            let loaded = Service::new(self.registry.cached_service(service).await?);
             // The conversion counts as load time, which limits how often a changing service is converted.
             loaded.targets(tag, endpoint).await;
             Ok(loaded)
         };
 
-        let is_current = |cached: &Service| cached.view.is_current(&self.store);
+        let is_current = |service: &Service| service.cached.is_current(&self.store);
         let cached = self.services.get(service.to_owned(), is_current, load).await?;
         Ok(cached.targets(tag, endpoint).await)
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use tenure_recipes::registry::{ServiceView, has_tag};
+use tenure_recipes::registry::{CachedService, has_tag};
 use tokio::sync::OnceCell;
 
 use super::SERVICE_TTL_S;
@@ -19,14 +19,14 @@ const SELECTIONS_MAX: usize = 64;
 type Selection = (Option<String>, Option<String>);
 
 pub struct Service {
-    pub view: ServiceView,
+    pub cached: CachedService,
     size: usize,
     selections: Mutex<BTreeMap<Selection, Arc<OnceCell<Arc<Targets>>>>>,
 }
 
 impl Service {
-    pub fn new(view: ServiceView) -> Service {
-        Service { size: view.routable().count(), view, selections: Mutex::default() }
+    pub fn new(cached: CachedService) -> Service {
+        Service { size: cached.routable().count(), cached, selections: Mutex::default() }
     }
 
     /// Returns the targets of the routable instances that have the tag and the endpoint.
@@ -35,7 +35,8 @@ impl Service {
             // A large service is converted on a blocking thread.
             offload::charge(self.size).await;
 
-            let tagged = self.view.routable().filter(|instance| tag.is_none_or(|tag| has_tag(instance, tag)));
+            let tagged =
+                self.cached.routable().filter(|instance| tag.is_none_or(|tag| has_tag(instance, tag)));
             let targets = tagged.filter_map(|instance| Target::of_instance(instance, endpoint));
             Targets::new(targets.collect(), SERVICE_TTL_S)
         };

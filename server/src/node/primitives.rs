@@ -12,7 +12,7 @@ use tenure_proto::etcdserverpb::{
 use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{Author, Claims, Command};
 use tenure_proto::mvccpb::{self, event::EventType};
-use tenure_recipes::{Cause, Change, Changes, Failure, Outage, Primitives, TimeLeft, Turn, Views};
+use tenure_recipes::{Cause, Change, Changes, Failure, Outage, Primitives, RangeCache, TimeLeft, Turn};
 use tenure_state::internal::Floors;
 use tenure_state::{
     Delivery, Event, Interval, LeaseId, LeaseOwner, Piece, RecordId, Refusal, Response, Revision, WatchSpec,
@@ -233,8 +233,8 @@ impl Primitives for LocalStore {
         is_users.then(|| self.next_lease_id())
     }
 
-    fn views(&self) -> Option<&Views> {
-        Some(self.node.watches.views())
+    fn range_cache(&self) -> Option<&RangeCache> {
+        Some(self.node.watches.range_cache())
     }
 
     async fn charge(&self, entries: usize) {

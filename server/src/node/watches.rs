@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use tenure_proto::internal::Author;
-use tenure_recipes::{Root, Views};
+use tenure_recipes::{RangeCache, Root};
 use tenure_state::{
     AuthRefusal, Change, Delivery, Effect, Limits, Revision, StreamId, WatchId, WatchStats, Watchers,
 };
@@ -41,8 +41,8 @@ pub struct Watches {
     view: Arc<View>,
     hub: Arc<Mutex<Hub>>,
     large: Arc<LargeChanges>,
-    /// The shared views of services and locks. Each applied change is recorded in them.
-    views: Arc<Views>,
+    /// The decoded services and locks that readers share. Each applied change is recorded in it.
+    range_cache: Arc<RangeCache>,
     /// Notified when the hub has work left for the task.
     unfinished: Arc<Notify>,
     /// Number of changes of users and roles so far.
@@ -145,7 +145,7 @@ impl Watches {
             view,
             hub: Arc::new(Mutex::new(hub)),
             large: Arc::default(),
-            views: Arc::new(Views::new(Root::server(), current.0, bulk::discard)),
+            range_cache: Arc::new(RangeCache::new(Root::server(), current.0, bulk::discard)),
             unfinished: Arc::default(),
             auth_changes: Arc::default(),
         }
@@ -165,7 +165,7 @@ impl Watches {
     pub fn on_effect(&self, effect: Effect) {
         match effect {
             Effect::Changed(change) => {
-                self.views.record(change.revision.0, change.events.iter().map(|event| &event.key[..]));
+                self.range_cache.record(change.revision.0, change.events.iter().map(|event| &event.key[..]));
 
                 // Fault injection for tests: lose the events of every hundredth revision.
                 let drop_events = planted::is(Bug::DropEvents) && change.revision.0 % 100 == 0;
@@ -180,7 +180,7 @@ impl Watches {
             }
             Effect::Compacted { revision, .. } => self.hub.lock().watchers.compacted(revision),
             Effect::RevisionRaised { revision } => {
-                self.views.record_unknown(revision.0);
+                self.range_cache.record_unknown(revision.0);
                 self.update(|hub| hub.to_wake.extend(hub.watchers.skip_to(revision)));
             }
             Effect::AuthChanged => self.auth_changed(),
@@ -227,12 +227,12 @@ impl Watches {
             let machine = self.view.machine();
             (machine.revision(), machine.compacted())
         };
-        self.views.record_unknown(current.0);
+        self.range_cache.record_unknown(current.0);
         self.update(|hub| hub.to_wake.extend(hub.watchers.restored(current, compacted)));
     }
 
-    pub fn views(&self) -> &Views {
-        &self.views
+    pub fn range_cache(&self) -> &RangeCache {
+        &self.range_cache
     }
 
     /// Opens a watch stream for `author`, which is `None` for internal watches.

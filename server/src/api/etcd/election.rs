@@ -4,7 +4,7 @@ use futures::stream;
 use tenure_grpc::v3electionpb::election_server::Election;
 use tenure_proto::v3electionpb::*;
 use tenure_recipes::etcd::election::{self, Observer};
-use tenure_recipes::etcd::line::{self, Turn};
+use tenure_recipes::etcd::line::{self, Waited};
 use tenure_state::Revision;
 use tonic::{Code, Request, Response, Status};
 
@@ -53,7 +53,7 @@ impl Election for ElectionService {
 
         let wait = async { candidate.wait(charge).await.map_err(status::from_failure) };
         match claims::while_permitted(&store, wait).await? {
-            Turn::Front { .. } => {
+            Waited::Front { .. } => {
                 let leader =
                     LeaderKey { name: candidate.entry.name.clone(), key, rev, lease: candidate.lease };
                 // Like etcd, the header shows the revision at which the candidacy began.
@@ -61,7 +61,7 @@ impl Election for ElectionService {
                 candidate.keep();
                 Ok(Response::new(CampaignResponse { header, leader: Some(leader) }))
             }
-            Turn::Gone => Err(not_leader()),
+            Waited::Gone => Err(not_leader()),
         }
     }
 

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use tenure_grpc::v3lockpb::lock_server::Lock;
 use tenure_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
-use tenure_recipes::etcd::{line, line::Turn, lock};
+use tenure_recipes::etcd::{line, line::Waited, lock};
 use tenure_state::Revision;
 use tonic::{Code, Request, Response, Status};
 
@@ -39,13 +39,13 @@ impl Lock for LockService {
             .map_err(status::from_failure)?;
         let wait = async { waiter.wait(charge).await.map_err(status::from_failure) };
         match claims::while_permitted(&store, wait).await? {
-            Turn::Front { revision } => {
+            Waited::Front { revision } => {
                 let key = waiter.entry.key.clone();
                 waiter.keep();
                 let header = Some(self.headers.at(Revision(revision)));
                 Ok(Response::new(LockResponse { header, key }))
             }
-            Turn::Gone => Err(ErrorKind::Refused.status(Code::Unknown, "mutex: session is expired")),
+            Waited::Gone => Err(ErrorKind::Refused.status(Code::Unknown, "mutex: session is expired")),
         }
     }
 

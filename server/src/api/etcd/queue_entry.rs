@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tenure_proto::etcdserverpb::RangeRequest;
-use tenure_recipes::etcd::line::{self, QueuePlace, Turn};
+use tenure_recipes::etcd::line::{self, QueuePlace, Waited};
 use tenure_recipes::etcd::lock::LEASE_TTL_S;
 use tenure_recipes::{Cause, Failure, Primitives};
 use tokio::sync::oneshot;
@@ -64,7 +64,7 @@ impl QueueGuard {
 
     /// Waits until the entry is first in the queue or is removed. If the lease was granted for this
     /// call, keeps the lease alive while waiting. The caller must have dropped its request.
-    pub async fn wait(&mut self, charge: Option<QueuedCharge>) -> Result<Turn, Failure> {
+    pub async fn wait(&mut self, charge: Option<QueuedCharge>) -> Result<Waited, Failure> {
         // Keep only the name. It is copied, because a slice would keep the whole request.
         self.entry.name = Bytes::copy_from_slice(&self.entry.name);
         self.entry.value = Bytes::new();
@@ -84,7 +84,7 @@ impl QueueGuard {
         let outcome = tokio::select! {
             outcome = line::wait(&self.store, &self.entry) => outcome?,
             // Never taken, because the renewal loop does not end.
-            () = keep_alive => return Ok(Turn::Gone),
+            () = keep_alive => return Ok(Waited::Gone),
         };
 
         // Renews once more, so that the caller starts with the full TTL however long it waited.

@@ -1,9 +1,9 @@
 //! Lets the readers of a member share what they decode from a range of keys, such as the instances
-//! of a service. A *view* is that state at one revision, and never changes.
+//! of a service. A *cached range* is that state at one revision, and never changes.
 //!
 //! Each watcher keeps a watch of its own, so a slow one delays nobody. The first that receives a
-//! change builds the next view, and the others find it here. States are persistent data structures,
-//! so all views of a range share what is equal in them. A view is freed with its last reader.
+//! change builds the next cached range, and the others find it here. States are persistent data structures,
+//! so all revisions of a range share what is equal in them. A cached range is freed with its last reader.
 
 use std::any::{Any, TypeId};
 use std::collections::{BTreeMap, VecDeque};
@@ -16,16 +16,16 @@ use crate::key::Root;
 
 /// Number of slots for the revisions of changes. Names that share one only cause further loads.
 const SLOTS: usize = 4_096;
-/// Number of unfinished listings whose views are kept for their next page.
+/// Number of unfinished listings whose cached ranges are kept for their next page.
 const KEPT_MAX: usize = 8;
-/// Number of entries up to which a reader frees a range's last view itself.
+/// Number of entries up to which a reader frees a range's last revision itself.
 const SMALL_ENTRIES: usize = 512;
 
 type Range = (Vec<u8>, Vec<u8>);
 type Erased = dyn Any + Send + Sync;
 type SeriesKey = (TypeId, Range);
 
-/// The content of a view. One map holds all entries that grow with the range.
+/// The content of a cached range. One map holds all entries that grow with the range.
 pub(crate) trait State: Clone + Send + Sync + 'static {
     type Key: Clone + Ord + Send + Sync;
     type Value: Clone + PartialEq + Send + Sync;
@@ -49,8 +49,8 @@ pub(crate) trait State: Clone + Send + Sync + 'static {
     }
 }
 
-/// The views of one store, which must report each of its changes.
-pub struct Views {
+/// The cached ranges of one store, which must report each of its changes.
+pub struct RangeCache {
     root: Root,
     /// By the hash of a kind such as `lock`, or of a kind and a name: no such key has changed since.
     changed: Box<[AtomicI64]>,
@@ -66,26 +66,26 @@ struct Index {
     discard: fn(Box<dyn Send>),
 }
 
-/// The views of one range, by revision.
+/// The cached revisions of one range.
 pub(crate) struct Series<S: State> {
     /// `None` if no other reader can find this series.
     listed: Option<(Arc<Index>, SeriesKey)>,
-    views: Mutex<BTreeMap<i64, Weak<View<S>>>>,
-    /// The permit to load the range, so that many watchers that start at once load it once.
-    pub turn: futures::lock::Mutex<()>,
+    revisions: Mutex<BTreeMap<i64, Weak<CachedRange<S>>>>,
+    /// Locked while the range is loaded, so that many watchers that start at once load it once.
+    pub loading: futures::lock::Mutex<()>,
 }
 
-pub(crate) struct View<S: State> {
+pub(crate) struct CachedRange<S: State> {
     pub state: S,
     pub revision: i64,
     series: Arc<Series<S>>,
 }
 
-impl Views {
-    /// Creates the views of a store that is at `revision`. `discard` must drop a large value
+impl RangeCache {
+    /// Creates the cache of a store that is at `revision`. `discard` must drop a large value
     /// without delaying its caller.
-    pub fn new(root: Root, revision: i64, discard: fn(Box<dyn Send>)) -> Views {
-        Views {
+    pub fn new(root: Root, revision: i64, discard: fn(Box<dyn Send>)) -> RangeCache {
+        RangeCache {
             root,
             changed: (0..SLOTS).map(|_| AtomicI64::new(revision)).collect(),
             recorded: AtomicI64::new(revision),
@@ -139,13 +139,13 @@ impl Views {
         series
     }
 
-    /// Keeps a view for the next page of a listing, or releases it after the last. Further listings
+    /// Keeps a cached range for the next page of a listing, or releases it after the last. Further listings
     /// displace one that was abandoned.
-    pub(crate) fn keep<S: State>(&self, view: &Arc<View<S>>, has_next_page: bool) {
+    pub(crate) fn keep<S: State>(&self, cached: &Arc<CachedRange<S>>, has_next_page: bool) {
         let mut kept = lock(&self.kept);
-        kept.retain(|other| !std::ptr::addr_eq(Arc::as_ptr(other), Arc::as_ptr(view)));
+        kept.retain(|other| !std::ptr::addr_eq(Arc::as_ptr(other), Arc::as_ptr(cached)));
         if has_next_page {
-            kept.push_front(view.clone());
+            kept.push_front(cached.clone());
             kept.truncate(KEPT_MAX);
         }
     }
@@ -158,27 +158,27 @@ impl<S: State> Series<S> {
     }
 
     fn listed_in(listed: Option<(Arc<Index>, SeriesKey)>) -> Arc<Series<S>> {
-        Arc::new(Series { listed, views: Mutex::default(), turn: futures::lock::Mutex::default() })
+        Arc::new(Series { listed, revisions: Mutex::default(), loading: futures::lock::Mutex::default() })
     }
 
-    pub fn at(&self, revision: i64) -> Option<Arc<View<S>>> {
-        lock(&self.views).get(&revision)?.upgrade()
+    pub fn at(&self, revision: i64) -> Option<Arc<CachedRange<S>>> {
+        lock(&self.revisions).get(&revision)?.upgrade()
     }
 
-    pub fn newest(&self) -> Option<Arc<View<S>>> {
-        lock(&self.views).values().rev().find_map(Weak::upgrade)
+    pub fn newest(&self) -> Option<Arc<CachedRange<S>>> {
+        lock(&self.revisions).values().rev().find_map(Weak::upgrade)
     }
 
-    /// Returns the view of `revision`, which gets `state` unless another reader was faster.
-    pub fn add(self: &Arc<Self>, revision: i64, state: S) -> Arc<View<S>> {
-        let mut views = lock(&self.views);
-        if let Some(view) = views.get(&revision).and_then(Weak::upgrade) {
-            return view;
+    /// Returns the cached range of `revision`, which gets `state` unless another reader was faster.
+    pub fn add(self: &Arc<Self>, revision: i64, state: S) -> Arc<CachedRange<S>> {
+        let mut revisions = lock(&self.revisions);
+        if let Some(cached) = revisions.get(&revision).and_then(Weak::upgrade) {
+            return cached;
         }
 
-        let view = Arc::new(View { state, revision, series: self.clone() });
-        views.insert(revision, Arc::downgrade(&view));
-        view
+        let cached = Arc::new(CachedRange { state, revision, series: self.clone() });
+        revisions.insert(revision, Arc::downgrade(&cached));
+        cached
     }
 }
 
@@ -190,15 +190,15 @@ impl<S: State> Drop for Series<S> {
     }
 }
 
-impl<S: State> Drop for View<S> {
+impl<S: State> Drop for CachedRange<S> {
     fn drop(&mut self) {
         let was_last = {
-            let mut views = lock(&self.series.views);
-            remove_dropped(&mut views, &self.revision);
-            views.is_empty()
+            let mut revisions = lock(&self.series.revisions);
+            remove_dropped(&mut revisions, &self.revision);
+            revisions.is_empty()
         };
 
-        // Only the last view frees the entries that all have shared.
+        // Only the last revision frees the entries that all have shared.
         if was_last
             && self.state.entries().size() > SMALL_ENTRIES
             && let Some((index, _)) = &self.series.listed
@@ -208,16 +208,16 @@ impl<S: State> Drop for View<S> {
     }
 }
 
-impl<S: State> View<S> {
-    /// Returns the view after the range's next change, which has `revision`. Calls `apply` only if
-    /// no other reader has that view.
+impl<S: State> CachedRange<S> {
+    /// Returns the range after its next change, which has `revision`. Calls `apply` only if
+    /// no other reader has that revision.
     pub fn advance<E>(
         &self,
         revision: i64,
         apply: impl FnOnce(&mut S) -> Result<(), E>,
-    ) -> Result<Arc<View<S>>, E> {
-        if let Some(view) = self.series.at(revision) {
-            return Ok(view);
+    ) -> Result<Arc<CachedRange<S>>, E> {
+        if let Some(cached) = self.series.at(revision) {
+            return Ok(cached);
         }
 
         let mut state = self.state.clone();
@@ -265,48 +265,48 @@ mod tests {
     #[test]
     fn range_is_unchanged_only_between_recorded_revisions_after_its_last_change() {
         let root = Root::server();
-        let views = Views::new(root.clone(), 5, drop);
+        let cache = RangeCache::new(root.clone(), 5, drop);
         let web = root.below(&["registry", "web"]);
         let all = root.starting(&["registry"], "");
-        assert!(!views.is_unchanged(&web, 4, 5), "the changes before the start are unknown");
+        assert!(!cache.is_unchanged(&web, 4, 5), "the changes before the start are unknown");
 
-        views.record(6, [&root.key(&["registry", "db", "alive", "1"])[..], b"registry/web/x"]);
-        assert!(views.is_unchanged(&web, 5, 6) && views.is_unchanged(&web, 6, 5));
-        assert!(!views.is_unchanged(&all, 5, 6));
-        assert!(!views.is_unchanged(&web, 6, 7), "revision 7 is not recorded yet");
+        cache.record(6, [&root.key(&["registry", "db", "alive", "1"])[..], b"registry/web/x"]);
+        assert!(cache.is_unchanged(&web, 5, 6) && cache.is_unchanged(&web, 6, 5));
+        assert!(!cache.is_unchanged(&all, 5, 6));
+        assert!(!cache.is_unchanged(&web, 6, 7), "revision 7 is not recorded yet");
 
-        views.record(7, [&root.key(&["registry", "web", "protection"])[..]]);
-        views.record(8, [&root.key(&["lock", "web", "state"])[..]]);
-        assert!(!views.is_unchanged(&web, 6, 8));
-        assert!(views.is_unchanged(&web, 7, 8) && views.is_unchanged(&all, 7, 8));
+        cache.record(7, [&root.key(&["registry", "web", "protection"])[..]]);
+        cache.record(8, [&root.key(&["lock", "web", "state"])[..]]);
+        assert!(!cache.is_unchanged(&web, 6, 8));
+        assert!(cache.is_unchanged(&web, 7, 8) && cache.is_unchanged(&all, 7, 8));
 
-        views.record_unknown(20);
-        assert!(!views.is_unchanged(&web, 8, 20));
+        cache.record_unknown(20);
+        assert!(!cache.is_unchanged(&web, 8, 20));
     }
 
     #[test]
-    fn readers_share_a_change_and_the_last_one_frees_its_view() {
-        let views = Views::new(Root::server(), 0, drop);
+    fn readers_share_a_change_and_the_last_one_frees_its_cached() {
+        let cache = RangeCache::new(Root::server(), 0, drop);
         let range = Root::server().below(&["registry", "web"]);
-        let early = views.series(&range).add(1, names(&["early"]));
-        let late = views.series(&range).add(2, names(&["late"]));
+        let early = cache.series(&range).add(1, names(&["early"]));
+        let late = cache.series(&range).add(2, names(&["late"]));
 
         let first = late.advance(3, |_| Ok::<(), ()>(())).unwrap();
         let second = early.advance(3, |_| Err("the change was applied twice")).unwrap();
         assert!(Arc::ptr_eq(&first, &second));
 
         drop((first, second, late));
-        assert_eq!(views.series::<Names>(&range).newest().unwrap().state, names(&["early"]));
-        assert_eq!(lock(&early.series.views).len(), 1);
+        assert_eq!(cache.series::<Names>(&range).newest().unwrap().state, names(&["early"]));
+        assert_eq!(lock(&early.series.cache).len(), 1);
         drop(early);
-        assert!(lock(&views.index.series).is_empty());
+        assert!(lock(&cache.index.series).is_empty());
     }
 
     #[test]
-    fn only_the_last_large_view_of_a_range_is_discarded() {
+    fn only_the_last_large_cached_of_a_range_is_discarded() {
         static DISCARDED: AtomicI64 = AtomicI64::new(0);
         let count = |_| _ = DISCARDED.fetch_add(1, Ordering::Relaxed);
-        let series = Views::new(Root::server(), 0, count).series(&Range::default());
+        let series = RangeCache::new(Root::server(), 0, count).series(&Range::default());
         drop(series.add(1, names(&["small"])));
 
         let last = series.add(2, names(&["large"; SMALL_ENTRIES + 1]));
@@ -327,15 +327,15 @@ mod tests {
     }
 
     #[test]
-    fn listings_keep_a_bounded_number_of_views() {
-        let views = Views::new(Root::server(), 0, drop);
+    fn listings_keep_a_bounded_number_of_range_cache() {
+        let cache = RangeCache::new(Root::server(), 0, drop);
         let series = Series::new();
         for revision in 0..=KEPT_MAX as i64 {
-            views.keep(&series.add(revision, names(&[])), true);
+            cache.keep(&series.add(revision, names(&[])), true);
         }
         assert!(series.at(0).is_none());
 
-        views.keep(&series.at(1).unwrap(), false);
+        cache.keep(&series.at(1).unwrap(), false);
         assert!(series.at(1).is_none() && series.at(2).is_some());
     }
 }

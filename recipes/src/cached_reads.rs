@@ -1,17 +1,18 @@
-//! Reads a range as a shared [view](crate::views), and loads its keys only if no view is valid.
+//! Reads a range through the [cache](crate::range_cache), and loads its keys only if that has no valid
+//! revision.
 
 use std::sync::Arc;
 
 use tenure_proto::etcdserverpb::RangeRequest;
 
 use crate::primitives::{Failure, Primitives};
+use crate::range_cache::{CachedRange, Series, State};
 use crate::reads::Freshness;
-use crate::views::{Series, State, View};
 
 /// The revision that selects the latest state in a range request.
 pub const LATEST: i64 = 0;
 
-pub struct ViewRead<'a, P> {
+pub struct CachedRead<'a, P> {
     pub primitives: &'a P,
     pub range: &'a (Vec<u8>, Vec<u8>),
     /// A revision, or [`LATEST`].
@@ -19,12 +20,12 @@ pub struct ViewRead<'a, P> {
     pub freshness: Freshness,
 }
 
-impl<P: Primitives> ViewRead<'_, P> {
-    /// Returns the view. `load` reads the range with the given freshness, and returns its state
+impl<P: Primitives> CachedRead<'_, P> {
+    /// Returns the cached range. `load` reads the range with the given freshness, and returns its state
     /// and revision. It fails as a range request for the revision would.
     ///
     /// The caller is [charged](Primitives::charge) for all entries, whether they were loaded or not.
-    pub async fn run<S, F>(&self, load: impl FnOnce(Freshness) -> F) -> Result<Arc<View<S>>, Failure>
+    pub async fn run<S, F>(&self, load: impl FnOnce(Freshness) -> F) -> Result<Arc<CachedRange<S>>, Failure>
     where
         S: State,
         F: Future<Output = Result<(S, i64), Failure>>,
@@ -32,9 +33,9 @@ impl<P: Primitives> ViewRead<'_, P> {
         let series = self.series::<S>();
         let mut freshness = self.freshness;
         if series.newest().is_some() {
-            if let Some(view) = self.find(&series, self.confirm().await?) {
-                self.primitives.charge(view.state.entries().size()).await;
-                return Ok(view);
+            if let Some(cached) = self.find(&series, self.confirm().await?) {
+                self.primitives.charge(cached.state.entries().size()).await;
+                return Ok(cached);
             }
             freshness = Freshness::Serializable;
         }
@@ -42,39 +43,42 @@ impl<P: Primitives> ViewRead<'_, P> {
         Ok(self.add_loaded(&series, load(freshness).await?).await)
     }
 
-    /// Like [`ViewRead::run`], but concurrent callers load one after another, so that most find
-    /// the view of the first. Others wait until this future is complete or dropped.
+    /// Like [`CachedRead::run`], but concurrent callers load one after another, so that most find
+    /// the cached range of the first. Others wait until this future is complete or dropped.
     ///
-    /// A view that is found is not charged for, so the caller must work on it in bounded steps.
-    pub async fn run_in_turn<S, F>(&self, load: impl FnOnce(Freshness) -> F) -> Result<Arc<View<S>>, Failure>
+    /// A cached range that is found is not charged for, so the caller must work on it in bounded steps.
+    pub async fn run_serially<S, F>(
+        &self,
+        load: impl FnOnce(Freshness) -> F,
+    ) -> Result<Arc<CachedRange<S>>, Failure>
     where
         S: State,
         F: Future<Output = Result<(S, i64), Failure>>,
     {
-        if self.primitives.views().is_none() {
+        if self.primitives.range_cache().is_none() {
             return self.run(load).await;
         }
 
-        // Only the confirmation can wait for the leader, so it precedes the turn.
+        // Only the confirmation can wait for the leader, so it precedes the lock.
         let series = self.series::<S>();
         let confirmed = self.confirm().await?;
-        if let Some(view) = self.find(&series, confirmed) {
-            return Ok(view);
+        if let Some(cached) = self.find(&series, confirmed) {
+            return Ok(cached);
         }
 
-        let _turn = series.turn.lock().await;
-        if let Some(view) = self.find(&series, confirmed) {
-            return Ok(view);
+        let _loading = series.loading.lock().await;
+        if let Some(cached) = self.find(&series, confirmed) {
+            return Ok(cached);
         }
         Ok(self.add_loaded(&series, load(Freshness::Serializable).await?).await)
     }
 
-    /// Adds a loaded state to `series`, without a copy of what the other views hold already.
+    /// Adds a loaded state to `series`, without a copy of what the other cached ranges hold already.
     async fn add_loaded<S: State>(
         &self,
         series: &Arc<Series<S>>,
         (mut state, revision): (S, i64),
-    ) -> Arc<View<S>> {
+    ) -> Arc<CachedRange<S>> {
         if let Some(newest) = series.newest() {
             self.primitives.charge(newest.state.entries().size()).await;
             state.share_with(&newest.state);
@@ -83,7 +87,7 @@ impl<P: Primitives> ViewRead<'_, P> {
     }
 
     fn series<S: State>(&self) -> Arc<Series<S>> {
-        self.primitives.views().map_or_else(Series::new, |views| views.series(self.range))
+        self.primitives.range_cache().map_or_else(Series::new, |cache| cache.series(self.range))
     }
 
     /// Returns the revision that the read needs, once this member has applied it.
@@ -99,15 +103,15 @@ impl<P: Primitives> ViewRead<'_, P> {
         Ok(if self.revision == LATEST { current } else { self.revision })
     }
 
-    /// Returns a view of `revision` that needs no load. A later one also serves as the latest state.
-    fn find<S: State>(&self, series: &Arc<Series<S>>, revision: i64) -> Option<Arc<View<S>>> {
+    /// Returns a cached range of `revision` that needs no load. A later one also serves as the latest state.
+    fn find<S: State>(&self, series: &Arc<Series<S>>, revision: i64) -> Option<Arc<CachedRange<S>>> {
         let newest = series.newest()?;
         if self.revision == LATEST && newest.revision >= revision {
             return Some(newest);
         }
 
         series.at(revision).or_else(|| {
-            let is_valid = self.primitives.views()?.is_unchanged(self.range, newest.revision, revision);
+            let is_valid = self.primitives.range_cache()?.is_unchanged(self.range, newest.revision, revision);
             is_valid.then(|| series.add(revision, newest.state.clone()))
         })
     }
