@@ -8,5 +8,6 @@ mod harness;
 mod job;
 mod lock;
 mod registry;
+mod scripts;
 mod session;
 mod support;

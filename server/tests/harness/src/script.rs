@@ -41,10 +41,10 @@ mod request;
 pub mod show;
 mod txn_builder;
 
+pub use args::Args;
 pub use in_memory::InMemory;
 pub use peer::{Peer, PeerResult};
 
-use args::Args;
 use txn_builder::TxnBuilder;
 
 /// Returns the path and the text of each script below a folder, in order. Paths are relative to the
