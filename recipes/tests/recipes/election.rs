@@ -1,5 +1,5 @@
-//! Tests of elections on a server in memory. They cover the failures of other systems, E1 to E15 in
-//! recipes/tests/known-failures.md, each as a sequence of steps with its outcome.
+//! Tests of elections on a server in memory: faults, costs, and random and exhaustive interleavings.
+//! With the scripts, which tell the rules, they cover E1 to E15 in recipes/tests/known-failures.md.
 
 mod campaigns;
 mod costs;

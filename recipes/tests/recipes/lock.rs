@@ -1,5 +1,5 @@
-//! Tests of locks on a server in memory: results of each call, failures of other lock services
-//! (recipes/tests/known-failures.md names these tests), and random and exhaustive interleavings.
+//! Tests of locks on a server in memory: failures of other lock services (recipes/tests/known-failures.md
+//! names these tests), costs, and random and exhaustive interleavings. The scripts tell the rules.
 
 mod acquiring;
 mod costs;
@@ -7,7 +7,6 @@ mod exhaustive;
 mod failures;
 pub mod fixture;
 mod inspection;
-mod late;
 mod model;
 mod tokens;
 mod tracked;

@@ -396,8 +396,10 @@ fn known_failures_cite_existing_tests_or_reasons() {
     let mut violations = Violations::new(
         "each row names a test or an invariant as it is called now, or another row that does, or why it \"cannot occur\"",
     );
-    let existing: BTreeSet<String> =
+    let mut existing: BTreeSet<String> =
         sources().iter().flat_map(|file| tests_and_modules(&file.text)).collect();
+    let scripts = tenure_harness::script::scripts(&root().join("recipes/tests/scripts"));
+    existing.extend(scripts.iter().filter_map(|(path, _)| Some(path.split_once('/')?.1.to_owned())));
     let page = read(PAGE);
     let rows = failure_rows(&page);
 

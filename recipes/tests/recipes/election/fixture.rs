@@ -110,12 +110,6 @@ impl Fixture {
         run(async move { elections.resign(&request).await.unwrap() })
     }
 
-    pub fn depose(&self, token: i64) -> DeposeResponse {
-        let elections = self.elections();
-        let request = DeposeRequest { name: NAME.into(), token, note: "a test".into(), skip_delay: false };
-        run(async move { elections.depose(&request).await.unwrap() })
-    }
-
     /// Lets a deposed leader confirm that it has stopped.
     pub fn acknowledge(&self) {
         if let Some(term) = self.leader().term.filter(|term| term.end() == election_term::End::Deposed) {

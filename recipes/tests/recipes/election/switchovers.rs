@@ -1,5 +1,4 @@
-//! Planned switchovers: the named successor takes over in the same revision in which the old
-//! leader's term ends, or nothing changes.
+//! Planned switchovers in large numbers and across a compaction. The scripts tell the rules.
 
 use std::sync::{Arc, Mutex};
 
@@ -125,100 +124,6 @@ fn outcome(event: &TransferEvent) -> (Phase, Reason) {
 }
 
 #[test]
-fn switchover_past_its_deadline_keeps_current_leader() {
-    let fixture = three_candidates();
-    let switchover = TransferRequest { deadline_s: 5, ..transfer("t", "c") };
-    assert_eq!(outcome(&fixture.transfer(switchover.clone())), (Phase::Requested, Reason::None));
-    assert_eq!(
-        outcome(&fixture.transfer(switchover.clone())),
-        (Phase::Requested, Reason::None),
-        "a retry joins the same transfer"
-    );
-    assert_eq!(fixture.transfer(transfer("other", "b")).reason(), Reason::Busy);
-
-    fixture.advance(7, &[1, 2, 3]);
-    fixture.reconcile();
-    assert_eq!(fixture.current_leader(), Some((1, "a".into())));
-    assert_eq!(outcome(&fixture.transfer(switchover)), (Phase::Aborted, Reason::Deadline));
-
-    // A leader that answers late cannot hand over to the wrong candidate, because it names its
-    // successor.
-    assert_eq!(fixture.resign_to(fixture.token(), "c").outcome(), Resigned::Resigned);
-    assert_eq!(fixture.current_leader(), Some((2, "c".into())));
-}
-
-#[test]
-fn forced_switchover_deposes_leader_at_deadline() {
-    for lock_delay_s in [0, 10] {
-        let fixture = three_candidates();
-        fixture.set_policy(ElectionPolicy { lock_delay_s, ..Default::default() });
-        let switchover = TransferRequest { deadline_s: 5, force: true, ..transfer("t", "c") };
-        fixture.transfer(switchover.clone());
-
-        fixture.advance(7, &[1, 2, 3]);
-        fixture.reconcile();
-        fixture.acknowledge();
-        if lock_delay_s > 0 {
-            assert_eq!(fixture.current_leader(), None);
-            fixture.advance(12, &[1, 2, 3]);
-            fixture.reconcile();
-        }
-
-        assert_eq!(fixture.current_leader(), Some((2, "c".into())));
-        let event = fixture.transfer(switchover);
-        assert_eq!(
-            (outcome(&event), event.epoch, event.token),
-            ((Phase::Forced, Reason::None), 2, fixture.token())
-        );
-        assert_eq!(fixture.history()[0].end(), End::Deposed);
-        audit(&fixture.store);
-    }
-}
-
-#[test]
-fn switchover_aborts_when_target_is_gone() {
-    let fixture = three_candidates();
-    assert_eq!(fixture.transfer(transfer("nobody", "d")).reason(), Reason::TargetGone);
-
-    fixture.transfer(transfer("t", "c"));
-    let token = fixture.token();
-    fixture.store.expire(3);
-
-    // The leader resigns before the loss of c has been noticed. It stays, because it was asked to
-    // make way for c only.
-    assert_eq!(fixture.resign(token).outcome(), Resigned::NoSuchSuccessor);
-    assert_eq!(fixture.current_leader(), Some((1, "a".into())));
-    assert_eq!(outcome(&fixture.transfer(transfer("t", "c"))), (Phase::Aborted, Reason::TargetGone));
-
-    assert_eq!(fixture.resign_to(token, "c").outcome(), Resigned::NoSuchSuccessor);
-    assert_eq!(fixture.resign(token).outcome(), Resigned::Resigned);
-    assert_eq!(fixture.current_leader(), Some((2, "b".into())));
-}
-
-#[test]
-fn target_is_elected_if_leader_expires_in_switchover() {
-    let fixture = three_candidates();
-    let mut tasks = Tasks::default();
-    let elections = fixture.elections();
-    let phases = tasks.start(async move {
-        let mut stream = elections.transfer(&transfer("t", "c")).await.unwrap();
-        let mut phases = Vec::new();
-        while let Some(event) = stream.next().await.unwrap() {
-            phases.push(event.phase());
-        }
-        phases
-    });
-    tasks.settle();
-
-    fixture.store.expire(1);
-    fixture.reconcile();
-    assert_eq!(fixture.current_leader(), Some((2, "c".into())));
-
-    tasks.settle();
-    assert_eq!(phases.done(), [Phase::Requested, Phase::Vacant, Phase::Forced]);
-}
-
-#[test]
 fn last_sixteen_switchover_outcomes_are_kept() {
     let fixture = three_candidates();
     for number in 0..20 {
@@ -254,15 +159,6 @@ fn last_sixteen_switchover_outcomes_are_kept() {
 
     assert_eq!(fixture.store.keys(b"/_tenure/election/db%2Fmain/transfer/").len(), 16);
     assert_eq!(fixture.transfer(transfer("t19", "c")).reason(), Reason::Superseded);
-}
-
-#[test]
-fn switchover_to_current_leader_commits_but_fails_without_leader() {
-    let fixture = three_candidates();
-    let event = fixture.transfer(transfer("t", "a"));
-    assert_eq!((event.phase(), event.epoch, event.token), (Phase::Committed, 1, fixture.token()));
-    let empty = Fixture::with([1]);
-    assert_eq!(empty.transfer(transfer("t", "a")).reason(), Reason::NoLeader);
 }
 
 #[test]

@@ -5,33 +5,13 @@ use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
 
 use prost::Message;
-use tenure_proto::etcdserverpb::request_op::Request;
-use tenure_proto::etcdserverpb::{Compare, PutRequest, RequestOp, TxnRequest};
 use tenure_proto::tenure::v1::LockRecord;
 use tenure_recipes::lock::{self, Acquired, Waited};
-use tenure_recipes::{Error, Failure, Primitives, Reason};
+use tenure_recipes::{Error, Failure, Primitives, Refusal};
 use tenure_state::solo::{Settings, Solo};
 
 use super::fixture::{Fixture, exclusive, owner, permits, request, root, shared};
 use crate::support::Fault;
-
-#[test]
-fn expired_waiter_is_notified_and_never_granted() {
-    let mut fixture = Fixture::with_sessions(&[1, 2]);
-    let grant = fixture.hold(request(1, "a", &[exclusive("x")]));
-    let waiter = fixture.start(request(2, "b", &[exclusive("x")]));
-    fixture.tasks.settle();
-
-    fixture.store.expire(2);
-    fixture.tasks.settle();
-    assert!(waiter.done().is_empty(), "the wait ends although the lock is still held");
-
-    let retry = fixture.acquire(request(2, "b", &[exclusive("x")]));
-    assert!(matches!(retry, Err(Error::Refused(refusal)) if refusal.reason == Reason::SessionGone));
-
-    fixture.release("x", grant.token);
-    assert!(fixture.is_clean());
-}
 
 #[test]
 fn cancelled_acquire_does_not_retry_but_finds_its_lost_result() {
@@ -85,14 +65,6 @@ fn repeated_release_keeps_later_grant() {
 }
 
 #[test]
-fn two_owners_of_one_session_exclude_each_other() {
-    let fixture = Fixture::with_sessions(&[1]);
-    fixture.hold(request(1, "a", &[exclusive("x")]));
-    fixture.queue(request(1, "b", &[exclusive("x")]));
-    assert_eq!(fixture.snapshot("x").holder_ids(), ["a"]);
-}
-
-#[test]
 fn retried_acquire_creates_exactly_one_entry() {
     for fault in [Fault::ReplyLost, Fault::RequestLost] {
         for held in [false, true] {
@@ -123,25 +95,6 @@ fn retried_acquire_creates_exactly_one_entry() {
                 snapshot.check("x", true);
                 assert_eq!((snapshot.waiters.len(), snapshot.holders.len()), (0, usize::from(held)));
             }
-        }
-    }
-}
-
-#[test]
-fn same_identity_with_different_request_is_rejected() {
-    let fixture = Fixture::with_sessions(&[1]);
-    fixture.hold(request(1, "a", &[exclusive("x")]));
-    fixture.queue(request(1, "b", &[exclusive("x"), exclusive("y")]));
-
-    for other in [
-        request(1, "a", &[shared("x")]),
-        request(1, "a", &[exclusive("x"), exclusive("z")]),
-        request(1, "b", &[exclusive("x")]),
-        request(1, "b", &[exclusive("x"), shared("y")]),
-    ] {
-        match fixture.acquire(other) {
-            Err(Error::Refused(refusal)) => assert_eq!(refusal.reason, Reason::IdentityConflict),
-            other => panic!("{other:?}"),
         }
     }
 }
@@ -220,38 +173,6 @@ fn spurious_wakeup_grants_nothing() {
     fixture.leave("x", 1, "a");
     fixture.tasks.settle();
     assert!(matches!(waiter.done().unwrap(), Waited::Granted { .. }));
-}
-
-#[test]
-fn guard_rejects_writes_of_former_holder() {
-    let mut fixture = Fixture::with_sessions(&[1, 2]);
-    fixture.start_reconciler();
-    let write = |fixture: &Fixture, guard: Compare| {
-        let put = PutRequest { key: b"set"[..].into(), ..PutRequest::default() };
-        let success = vec![RequestOp { request: Some(Request::RequestPut(put)) }];
-        let txn = TxnRequest { compare: vec![guard], success, ..TxnRequest::default() };
-        fixture.run(|store| async move { store.txn(txn).await.unwrap().succeeded })
-    };
-
-    let old = fixture.hold(request(1, "a", &[exclusive("x")]));
-    let guard = old.guard.unwrap().compare.unwrap();
-    assert!(write(&fixture, guard.clone()));
-
-    let waiter = fixture.start(request(2, "b", &[exclusive("x")]));
-    fixture.tasks.settle();
-    fixture.store.expire(1);
-    fixture.tasks.settle();
-    let new = waiter.done().remove(0);
-
-    assert!(!write(&fixture, guard.clone()));
-    assert!(write(&fixture, new.guard.clone().unwrap().compare.unwrap()));
-    assert!(!fixture.release("x", old.token), "a stale token releases nothing");
-
-    // A new grant to the same session and owner does not make the old guard valid again.
-    fixture.run(|store| async move { store.grant(1, 10).await.unwrap() });
-    fixture.release("x", new.token);
-    let retry = fixture.hold(request(1, "a", &[exclusive("x")]));
-    assert!(retry.token > new.token && !write(&fixture, guard));
 }
 
 #[test]
@@ -351,25 +272,6 @@ fn overlapping_lock_sets_do_not_deadlock() {
 }
 
 #[test]
-fn each_client_expires_by_its_own_ttl() {
-    let mut fixture = Fixture::default();
-    fixture.start_reconciler();
-    fixture.run(|store| async move {
-        store.grant(1, 60).await.unwrap();
-        store.grant(2, 2).await.unwrap();
-    });
-    fixture.hold(request(1, "long", &[exclusive("x")]));
-    let short = fixture.start(request(2, "short", &[exclusive("x")]));
-    fixture.tasks.settle();
-
-    fixture.store.advance(30_000);
-    fixture.tasks.settle();
-
-    assert!(short.done().is_empty(), "only the waiter's session expired");
-    assert_eq!(fixture.snapshot("x").holder_ids(), ["long"]);
-}
-
-#[test]
 fn mass_expiry_of_holders_frees_all_permits() {
     let mut fixture = Fixture::with_sessions(&[1, 2]);
     fixture.start_reconciler();
@@ -407,4 +309,15 @@ fn abandon_removes_waiter_but_keeps_grant() {
         "another call may already have returned the grant"
     );
     assert_eq!(fixture.snapshot("x").holder_ids(), ["b"]);
+}
+
+#[test]
+fn leaving_queue_aborts_pending_acquire() {
+    let fixture = Fixture::with_sessions(&[1, 2]);
+    fixture.hold(request(1, "o", &[exclusive("x")]));
+    let ticket = fixture.queue(request(2, "o", &[exclusive("x")]));
+
+    assert!(fixture.leave("x", 2, "o"));
+    let waited = fixture.run(|store| async move { lock::wait_unless_left(&store, &root(), &ticket).await });
+    assert_eq!(waited, Err(Refusal::acquisition_ended().into()));
 }

@@ -3,7 +3,7 @@
 mod contract;
 mod interleavings;
 
-use tenure_proto::tenure::v1::{CampaignRequest, DeposeRequest, ElectionResignRequest, Ended};
+use tenure_proto::tenure::v1::{CampaignRequest, DeposeRequest, Ended};
 use tenure_recipes::acquisitions::{self, LeaseKeys};
 use tenure_recipes::election::{self, Elections};
 use tenure_recipes::lock::{self, Acquired, BreakRequest, LockRequest};
@@ -47,15 +47,6 @@ impl Kind {
             Acquired::Granted { grants, .. } => Ok(Some(grants[0].token)),
             Acquired::Queued(_) | Acquired::Busy { .. } => Ok(None),
         }
-    }
-
-    /// Releases the lock or resigns, by the token alone.
-    async fn release(self, store: impl LeaseKeys, token: i64) -> Result<(), Error> {
-        if self == Kind::Election {
-            let request = ElectionResignRequest { name: NAME.into(), token, ..Default::default() };
-            return Elections::new(store, root()).resign(&request).await.map(|_| ());
-        }
-        lock::release(&store, &root(), NAME, token, None, 0).await.map(|_| ())
     }
 
     /// Breaks the lock or deposes the leader.
