@@ -36,7 +36,6 @@ use tenure_proto::tenure::v1::ended::How;
 use tenure_proto::tenure::v1::{ElectionResignRequest, ElectionTerm};
 
 use crate::attempt::Attempt;
-use crate::key::Root;
 use crate::layout::InternalKey;
 use crate::numbers::{Epoch, HasEpoch, HasSession};
 use crate::primitives::{Failure, Primitives, has_space};
@@ -65,29 +64,28 @@ const STRICT_ORDER_ATTEMPTS: usize = 8;
 /// Maximum number of lost responses per call.
 const UNKNOWN_MAX: usize = 3;
 
-/// All elections below one root.
+/// The elections of one store.
 #[derive(Clone, Debug)]
 pub struct Elections<P> {
     primitives: P,
-    root: Root,
 }
 
 /// Completes due transitions: fills a vacancy, ends expired periods. Safe to call at any time by
 /// any process.
-pub async fn reconcile<P: Primitives>(primitives: &P, root: &Root, name: &str) -> Result<(), Failure> {
-    let elections = Elections::new(primitives.clone(), root.clone());
+pub async fn reconcile<P: Primitives>(primitives: &P, name: &str) -> Result<(), Failure> {
+    let elections = Elections::new(primitives.clone());
     elections.run_due_transitions(&elections.keys(name)).await
 }
 
 /// Resigns the term whose leader key is `key`. Does nothing if `key` is not a current leader's key.
 ///
 /// Called for each key of a closing session, so that a successor is elected immediately.
-pub async fn leave<P: Primitives>(primitives: &P, root: &Root, key: &[u8]) -> Result<(), Error> {
-    let Some(InternalKey::Election(name, KeyRole::Leader(epoch))) = InternalKey::parse(root, key) else {
+pub async fn leave<P: Primitives>(primitives: &P, key: &[u8]) -> Result<(), Error> {
+    let Some(InternalKey::Election(name, KeyRole::Leader(epoch))) = InternalKey::parse(key) else {
         return Ok(());
     };
 
-    let elections = Elections::new(primitives.clone(), root.clone());
+    let elections = Elections::new(primitives.clone());
     let keys = elections.keys(&name);
     let state = elections.read(&keys, Candidates::None).await?;
     let Some(term) = state.leading().filter(|term| term.epoch() == epoch) else { return Ok(()) };
@@ -98,13 +96,13 @@ pub async fn leave<P: Primitives>(primitives: &P, root: &Root, key: &[u8]) -> Re
 }
 
 /// Returns the key of an election's switchover in progress.
-pub(crate) fn handover_key(root: &Root, name: &str) -> Vec<u8> {
-    Keys::new(root.clone(), name).handover()
+pub(crate) fn handover_key(name: &str) -> Vec<u8> {
+    Keys::new(name).handover()
 }
 
 /// Returns the epoch if `key` is a leader key of the election `name`.
-pub(crate) fn epoch_of(root: &Root, name: &str, key: &[u8]) -> Option<Epoch> {
-    match Keys::new(root.clone(), name).parse_role(key)? {
+pub(crate) fn epoch_of(name: &str, key: &[u8]) -> Option<Epoch> {
+    match Keys::new(name).parse_role(key)? {
         KeyRole::Leader(epoch) => Some(epoch),
         _ => None,
     }
@@ -122,12 +120,12 @@ struct Decision<T> {
 }
 
 impl<P: Primitives> Elections<P> {
-    pub fn new(primitives: P, root: Root) -> Elections<P> {
-        Elections { primitives, root }
+    pub fn new(primitives: P) -> Elections<P> {
+        Elections { primitives }
     }
 
     fn keys(&self, name: &str) -> Keys {
-        Keys::new(self.root.clone(), name)
+        Keys::new(name)
     }
 
     /// Reads the election's state. Linearizable. Also reads the clock and, for a lost leader, how
@@ -140,7 +138,7 @@ impl<P: Primitives> Elections<P> {
 
         // The way a lost leader's session ended decides whether the lock delay applies.
         if let Some(leader) = state.lost_term().and_then(|term| term.leader.as_ref()) {
-            let ended = session::ended(&self.primitives, &self.root, leader.session()).await?;
+            let ended = session::ended(&self.primitives, leader.session()).await?;
             state.session_end = ended.map_or_else(SessionEnd::default, |ended| SessionEnd {
                 waives_delay: session::waives_delay(&ended),
                 is_closed: ended.how() == How::Closed,
@@ -242,8 +240,7 @@ impl<P: Primitives> Elections<P> {
         {
             // The transition has been made. If this fails, the server's reconciler starts the timer.
             let ids = [leader.acquisition_id].into();
-            let _ =
-                revocation::start_timers_of(&self.primitives, &self.root, leader.session(), Some(&ids)).await;
+            let _ = revocation::start_timers_of(&self.primitives, leader.session(), Some(&ids)).await;
         }
         Ok(attempt)
     }

@@ -2,17 +2,14 @@
 
 use std::borrow::Cow;
 
-/// Prefix of all keys of a set of recipes. Different roots are independent.
+/// The prefix of all keys of the recipes. Clients may read and watch below it, but not write.
+pub static ROOT: Root = Root(Cow::Borrowed(b"/_tenure/"));
+
+/// A prefix, below which keys consist of escaped segments.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Root(Cow<'static, [u8]>);
 
 impl Root {
-    /// Returns the root of the server's own services, below which clients may read and watch but
-    /// not write.
-    pub fn server() -> Root {
-        Root(Cow::Borrowed(b"/_tenure/"))
-    }
-
     /// Returns a root with this prefix, which should end with a separator.
     pub fn at(prefix: impl Into<Vec<u8>>) -> Root {
         Root(Cow::Owned(prefix.into()))
@@ -176,17 +173,16 @@ mod tests {
 
     #[test]
     fn names_round_trip_and_do_not_overlap() {
-        let root = Root::server();
         for name in ["jobs/nightly", "100%", "", "ä\u{0}b\n", "%2F", "a"] {
-            let key = root.key(&["lock", name, "h"]);
-            assert_eq!(root.segments(&key).unwrap(), ["lock", name, "h"]);
+            let key = ROOT.key(&["lock", name, "h"]);
+            assert_eq!(ROOT.segments(&key).unwrap(), ["lock", name, "h"]);
             assert_eq!(key.capacity(), key.len());
-            assert_eq!(key[root.as_bytes().len()..].iter().filter(|byte| **byte == b'/').count(), 2);
+            assert_eq!(key[ROOT.as_bytes().len()..].iter().filter(|byte| **byte == b'/').count(), 2);
         }
 
-        let (from, to) = root.below(&["lock", "a"]);
-        assert!(from <= root.key(&["lock", "a", "h"]) && root.key(&["lock", "a", "z"]) < to);
-        assert!(!(from..to).contains(&root.key(&["lock", "a!"])));
+        let (from, to) = ROOT.below(&["lock", "a"]);
+        assert!(from <= ROOT.key(&["lock", "a", "h"]) && ROOT.key(&["lock", "a", "z"]) < to);
+        assert!(!(from..to).contains(&ROOT.key(&["lock", "a!"])));
     }
 
     #[test]
@@ -205,7 +201,7 @@ mod tests {
 
     #[test]
     fn segments_rejects_foreign_and_malformed_keys() {
-        assert_eq!(Root::server().segments(b"/other/key"), None);
-        assert_eq!(Root::server().segments(b"/_tenure/lock/%4"), None);
+        assert_eq!(ROOT.segments(b"/other/key"), None);
+        assert_eq!(ROOT.segments(b"/_tenure/lock/%4"), None);
     }
 }

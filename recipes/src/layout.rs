@@ -1,7 +1,7 @@
-//! The roles of the keys below a root, for readers that handle several recipes. docs/reference/key-layout.md
+//! The roles of the keys below the root, for readers that handle several recipes. docs/reference/key-layout.md
 //! describes the keys.
 
-use crate::key::Root;
+use crate::key::ROOT;
 
 pub use crate::election::keys::{KeyRole as ElectionKey, Timer};
 pub use crate::lock::keys::Part as LockKey;
@@ -30,8 +30,8 @@ pub enum InternalKey {
 
 impl InternalKey {
     /// Returns `None` for other keys, and for those whose recipe is their only reader.
-    pub fn parse(root: &Root, key: &[u8]) -> Option<InternalKey> {
-        let segments = root.segments(key)?;
+    pub fn parse(key: &[u8]) -> Option<InternalKey> {
+        let segments = ROOT.segments(key)?;
         let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
         Some(match segments[..] {
             ["session", _] => InternalKey::Session,

@@ -33,7 +33,7 @@ pub mod step;
 pub mod tracking;
 mod turns;
 
-pub use key::Root;
+pub use key::{ROOT, Root};
 pub use numbers::{Epoch, SessionId, Token};
 pub use outage::{Cause, Outage};
 pub use primitives::{Change, Changes, EXPIRY_GRACE_MS, Failure, Primitives, TimeLeft};

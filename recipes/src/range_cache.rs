@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use rpds::RedBlackTreeMapSync as Map;
 
-use crate::key::Root;
+use crate::key::ROOT;
 
 /// Number of slots for the revisions of changes. Names that share one only cause further loads.
 const SLOTS: usize = 4_096;
@@ -51,7 +51,6 @@ pub(crate) trait State: Clone + Send + Sync + 'static {
 
 /// The cached ranges of one store, which must report each of its changes.
 pub struct RangeCache {
-    root: Root,
     /// By the hash of a kind such as `lock`, or of a kind and a name: no such key has changed since.
     changed: Box<[AtomicI64]>,
     /// The revision up to which `changed` is complete.
@@ -84,9 +83,8 @@ pub(crate) struct CachedRange<S: State> {
 impl RangeCache {
     /// Creates the cache of a store that is at `revision`. `discard` must drop a large value
     /// without delaying its caller.
-    pub fn new(root: Root, revision: i64, discard: fn(Box<dyn Send>)) -> RangeCache {
+    pub fn new(revision: i64, discard: fn(Box<dyn Send>)) -> RangeCache {
         RangeCache {
-            root,
             changed: (0..SLOTS).map(|_| AtomicI64::new(revision)).collect(),
             recorded: AtomicI64::new(revision),
             index: Arc::new(Index { series: Mutex::default(), discard }),
@@ -118,7 +116,7 @@ impl RangeCache {
 
     /// Returns the slots of a key's kind and name, as far as the key has these whole segments.
     fn slots(&self, key: &[u8]) -> impl Iterator<Item = &AtomicI64> {
-        let path = key.strip_prefix(self.root.as_bytes()).unwrap_or_default();
+        let path = key.strip_prefix(ROOT.as_bytes()).unwrap_or_default();
         let mut hash = 0_usize;
         let hashes = path.iter().filter_map(move |byte| {
             hash = hash.wrapping_mul(31).wrapping_add(usize::from(*byte));
@@ -264,19 +262,18 @@ mod tests {
 
     #[test]
     fn range_is_unchanged_only_between_recorded_revisions_after_its_last_change() {
-        let root = Root::server();
-        let cache = RangeCache::new(root.clone(), 5, drop);
-        let web = root.below(&["registry", "web"]);
-        let all = root.starting(&["registry"], "");
+        let cache = RangeCache::new(5, drop);
+        let web = ROOT.below(&["registry", "web"]);
+        let all = ROOT.starting(&["registry"], "");
         assert!(!cache.is_unchanged(&web, 4, 5), "the changes before the start are unknown");
 
-        cache.record(6, [&root.key(&["registry", "db", "alive", "1"])[..], b"registry/web/x"]);
+        cache.record(6, [&ROOT.key(&["registry", "db", "alive", "1"])[..], b"registry/web/x"]);
         assert!(cache.is_unchanged(&web, 5, 6) && cache.is_unchanged(&web, 6, 5));
         assert!(!cache.is_unchanged(&all, 5, 6));
         assert!(!cache.is_unchanged(&web, 6, 7), "revision 7 is not recorded yet");
 
-        cache.record(7, [&root.key(&["registry", "web", "protection"])[..]]);
-        cache.record(8, [&root.key(&["lock", "web", "state"])[..]]);
+        cache.record(7, [&ROOT.key(&["registry", "web", "protection"])[..]]);
+        cache.record(8, [&ROOT.key(&["lock", "web", "state"])[..]]);
         assert!(!cache.is_unchanged(&web, 6, 8));
         assert!(cache.is_unchanged(&web, 7, 8) && cache.is_unchanged(&all, 7, 8));
 
@@ -286,8 +283,8 @@ mod tests {
 
     #[test]
     fn readers_share_a_change_and_the_last_one_frees_its_cached() {
-        let cache = RangeCache::new(Root::server(), 0, drop);
-        let range = Root::server().below(&["registry", "web"]);
+        let cache = RangeCache::new(0, drop);
+        let range = ROOT.below(&["registry", "web"]);
         let early = cache.series(&range).add(1, names(&["early"]));
         let late = cache.series(&range).add(2, names(&["late"]));
 
@@ -297,7 +294,7 @@ mod tests {
 
         drop((first, second, late));
         assert_eq!(cache.series::<Names>(&range).newest().unwrap().state, names(&["early"]));
-        assert_eq!(lock(&early.series.cache).len(), 1);
+        assert_eq!(lock(&early.series.revisions).len(), 1);
         drop(early);
         assert!(lock(&cache.index.series).is_empty());
     }
@@ -306,7 +303,7 @@ mod tests {
     fn only_the_last_large_cached_of_a_range_is_discarded() {
         static DISCARDED: AtomicI64 = AtomicI64::new(0);
         let count = |_| _ = DISCARDED.fetch_add(1, Ordering::Relaxed);
-        let series = RangeCache::new(Root::server(), 0, count).series(&Range::default());
+        let series = RangeCache::new(0, count).series(&Range::default());
         drop(series.add(1, names(&["small"])));
 
         let last = series.add(2, names(&["large"; SMALL_ENTRIES + 1]));
@@ -328,7 +325,7 @@ mod tests {
 
     #[test]
     fn listings_keep_a_bounded_number_of_range_cache() {
-        let cache = RangeCache::new(Root::server(), 0, drop);
+        let cache = RangeCache::new(0, drop);
         let series = Series::new();
         for revision in 0..=KEPT_MAX as i64 {
             cache.keep(&series.add(revision, names(&[])), true);

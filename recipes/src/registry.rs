@@ -46,10 +46,8 @@ use std::sync::{Arc, Mutex};
 
 use tenure_proto::etcdserverpb::ResponseHeader;
 
-use crate::key::Root;
 use crate::primitives::{Failure, Primitives};
 use damping::Damping;
-use keys::Keys;
 
 pub use checks::{KeyChange, ServiceCheck, affected};
 pub use departures::DEPARTURES_MAX;
@@ -86,7 +84,6 @@ pub struct Dependencies {
 #[derive(Clone)]
 pub struct Registry<P> {
     primitives: P,
-    keys: Keys,
     dependencies: Dependencies,
     damping: Arc<Mutex<Damping>>,
     /// The caller may not read the headers of health checks.
@@ -94,14 +91,8 @@ pub struct Registry<P> {
 }
 
 impl<P: Primitives> Registry<P> {
-    pub fn new(primitives: P, root: Root, dependencies: Dependencies) -> Registry<P> {
-        Registry {
-            primitives,
-            keys: Keys::new(root),
-            dependencies,
-            damping: Arc::default(),
-            is_limited: false,
-        }
+    pub fn new(primitives: P, dependencies: Dependencies) -> Registry<P> {
+        Registry { primitives, dependencies, damping: Arc::default(), is_limited: false }
     }
 
     /// Returns a clone of the registry that accesses the store through `primitives`. The clone

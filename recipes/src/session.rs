@@ -10,7 +10,7 @@ use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::{Belonging, Ended, Session, ended};
 
 use crate::check;
-use crate::key::{Root, key_after};
+use crate::key::{ROOT, key_after};
 use crate::numbers::{HasSession, SessionId};
 use crate::primitives::{Failure, Primitives, grant_timer_lease};
 use crate::reads::{Freshness, ReadResults, Reads, range_request, read_keys};
@@ -53,7 +53,6 @@ pub struct Opened {
 /// key, renews and returns that session instead.
 pub async fn open<P: Primitives>(
     primitives: &P,
-    root: &Root,
     unused_lease: i64,
     request: &OpenRequest,
 ) -> Result<Opened, Error> {
@@ -64,8 +63,8 @@ pub async fn open<P: Primitives>(
 
     // On a slow disk, an attempt can time out before its two writes are done. If every retry needed as
     // many, none would succeed. The local read spares a first attempt the round trip to the leader.
-    if find_opened(primitives, root, &request.client_key, Freshness::Serializable).await?.is_some()
-        && let Some(opened) = reopen(primitives, root, &request.client_key).await?
+    if find_opened(primitives, &request.client_key, Freshness::Serializable).await?.is_some()
+        && let Some(opened) = reopen(primitives, &request.client_key).await?
     {
         return Ok(opened);
     }
@@ -78,12 +77,12 @@ pub async fn open<P: Primitives>(
         opened_unix_ms: request.unix_ms,
     };
     if let Err(failure) = primitives.check_space(session.encoded_len()).await {
-        return Ok(reopen(primitives, root, &request.client_key).await?.ok_or(failure)?);
+        return Ok(reopen(primitives, &request.client_key).await?.ok_or(failure)?);
     }
     session.ttl = grant(primitives, unused_lease, request.ttl_s).await?;
 
     for _ in 0..ATTEMPTS_MAX {
-        let (existing, revision) = match write_record(primitives, root, &session).await {
+        let (existing, revision) = match write_record(primitives, &session).await {
             Ok(recorded) => recorded,
             // The session was so short that it has already expired.
             Err(Failure::LeaseUnknown) => return Err(Refusal::session_gone(session.session()).into()),
@@ -111,12 +110,8 @@ pub async fn open<P: Primitives>(
 }
 
 /// Renews and returns the live session with this client key, if there is one. Writes nothing.
-async fn reopen<P: Primitives>(
-    primitives: &P,
-    root: &Root,
-    client_key: &str,
-) -> Result<Option<Opened>, Failure> {
-    let Some(opened) = find_opened(primitives, root, client_key, Freshness::Linearizable).await? else {
+async fn reopen<P: Primitives>(primitives: &P, client_key: &str) -> Result<Option<Opened>, Failure> {
+    let Some(opened) = find_opened(primitives, client_key, Freshness::Linearizable).await? else {
         return Ok(None);
     };
     let is_renewed = primitives.keep_alive(opened.session.id).await?.is_some();
@@ -126,7 +121,6 @@ async fn reopen<P: Primitives>(
 /// Reads the session that was opened with this client key.
 async fn find_opened<P: Primitives>(
     primitives: &P,
-    root: &Root,
     client_key: &str,
     freshness: Freshness,
 ) -> Result<Option<Opened>, Failure> {
@@ -134,7 +128,7 @@ async fn find_opened<P: Primitives>(
         return Ok(None);
     }
 
-    let reads = Reads::default().key(opened_key(root, client_key));
+    let reads = Reads::default().key(opened_key(client_key));
     let mut found = reads.run(primitives, freshness).await?;
     let Some(kv) = found.take_one() else { return Ok(None) };
     Ok(Some(Opened { session: decode(&kv)?, existed: true, revision: found.revision }))
@@ -163,16 +157,15 @@ async fn grant<P: Primitives>(primitives: &P, lease: i64, ttl_s: i64) -> Result<
 /// existing session, if any, and the transaction's revision.
 async fn write_record<P: Primitives>(
     primitives: &P,
-    root: &Root,
     session: &Session,
 ) -> Result<(Option<Session>, i64), Failure> {
     let mut step = Step::default();
-    step.put(session_key(root, session.session()), session, session.id);
+    step.put(session_key(session.session()), session, session.id);
     // Deduplicate by client key. The first session stores a copy of its record at `opened_key`, on
     // its own lease. While that key exists, the transaction reads it and writes nothing.
     let mut otherwise = Reads::default();
     if !session.client_key.is_empty() {
-        let key = opened_key(root, &session.client_key);
+        let key = opened_key(&session.client_key);
         step.require_absent(key.clone());
         step.put(key.clone(), session, session.id);
         otherwise = otherwise.key(key);
@@ -188,7 +181,6 @@ async fn write_record<P: Primitives>(
 /// a free lease id for the record of the session's end.
 pub async fn close<P: Primitives>(
     primitives: &P,
-    root: &Root,
     unused_lease: i64,
     session: SessionId,
     unix_ms: i64,
@@ -196,7 +188,7 @@ pub async fn close<P: Primitives>(
     check::session(session)?;
     let ended = Ended { session: session.0, how: ended::How::Closed.into(), unix_ms, ..Ended::default() };
 
-    let existed = record_end(primitives, root, unused_lease, &ended).await?;
+    let existed = record_end(primitives, unused_lease, &ended).await?;
     if !existed {
         return Ok(false);
     }
@@ -207,7 +199,6 @@ pub async fn close<P: Primitives>(
 /// Records that a session is being killed. Returns whether it exists.
 pub(crate) async fn record_kill<P: Primitives>(
     primitives: &P,
-    root: &Root,
     unused_lease: i64,
     ended: &Ended,
 ) -> Result<bool, Error> {
@@ -216,7 +207,7 @@ pub(crate) async fn record_kill<P: Primitives>(
     check::optional_id("requester", &ended.by)?;
 
     let killed = Ended { how: ended::How::Killed.into(), ..ended.clone() };
-    record_end(primitives, root, unused_lease, &killed).await
+    record_end(primitives, unused_lease, &killed).await
 }
 
 /// Records why a session ends, unless a reason is recorded already. Returns whether the session
@@ -224,18 +215,13 @@ pub(crate) async fn record_kill<P: Primitives>(
 ///
 /// Call this before revoking the lease, so that a client that sees the session's keys disappear can
 /// look up the reason.
-async fn record_end<P: Primitives>(
-    primitives: &P,
-    root: &Root,
-    unused_lease: i64,
-    ended: &Ended,
-) -> Result<bool, Error> {
+async fn record_end<P: Primitives>(primitives: &P, unused_lease: i64, ended: &Ended) -> Result<bool, Error> {
     if !primitives.has_lease(ended.session().lease()).await? {
         return Ok(false);
     }
 
-    let lease = lease_for_end(primitives, root, unused_lease, ended.unix_ms).await?;
-    let key = ended_key(root, ended.session());
+    let lease = lease_for_end(primitives, unused_lease, ended.unix_ms).await?;
+    let key = ended_key(ended.session());
     let mut step = Step::default();
     step.require_absent(key.clone());
     step.put(key, ended, lease);
@@ -249,11 +235,10 @@ async fn record_end<P: Primitives>(
 /// `unused_lease` only if the lease of that period cannot be obtained.
 async fn lease_for_end<P: Primitives>(
     primitives: &P,
-    root: &Root,
     unused_lease: i64,
     unix_ms: i64,
 ) -> Result<i64, Failure> {
-    let parts: [&[u8]; 2] = [&root.key(&["ended"]), &(unix_ms / ENDED_PERIOD_MS).to_be_bytes()];
+    let parts: [&[u8]; 2] = [&ROOT.key(&["ended"]), &(unix_ms / ENDED_PERIOD_MS).to_be_bytes()];
     let (shared, granted) = grant_timer_lease(primitives, &parts, ENDED_TTL_S).await;
     let is_usable = match granted {
         Ok(_) => true,
@@ -283,12 +268,8 @@ pub(crate) async fn revoke<P: Primitives>(primitives: &P, session: SessionId) ->
 /// Returns the record of a recently closed or killed session. Returns `None` if the session is
 /// alive, has expired, was revoked as a plain lease, or ended more than [`ENDED_TTL_S`] seconds
 /// ago.
-pub async fn ended<P: Primitives>(
-    primitives: &P,
-    root: &Root,
-    session: SessionId,
-) -> Result<Option<Ended>, Failure> {
-    read_record(primitives, ended_key(root, session)).await
+pub async fn ended<P: Primitives>(primitives: &P, session: SessionId) -> Result<Option<Ended>, Failure> {
+    read_record(primitives, ended_key(session)).await
 }
 
 /// Returns whether successors may start without a lock delay after this end of a session.
@@ -297,17 +278,13 @@ pub(crate) fn waives_delay(ended: &Ended) -> bool {
 }
 
 /// Returns a session's record, or `None` if the lease was not opened as a session.
-pub async fn get<P: Primitives>(
-    primitives: &P,
-    root: &Root,
-    session: SessionId,
-) -> Result<Option<Session>, Failure> {
-    read_record(primitives, session_key(root, session)).await
+pub async fn get<P: Primitives>(primitives: &P, session: SessionId) -> Result<Option<Session>, Failure> {
+    read_record(primitives, session_key(session)).await
 }
 
 /// Describes a key attached to a session's lease; `None` for the session's own records.
-pub fn belonging(root: &Root, key: Bytes) -> Option<Belonging> {
-    let Some(mut segments) = root.segments(&key) else {
+pub fn belonging(key: Bytes) -> Option<Belonging> {
+    let Some(mut segments) = ROOT.segments(&key) else {
         return Some(Belonging { key, ..Belonging::default() });
     };
 
@@ -325,7 +302,6 @@ pub fn belonging(root: &Root, key: Bytes) -> Option<Belonging> {
 /// revision.
 pub async fn list<P: Primitives>(
     primitives: &P,
-    root: &Root,
     after: SessionId,
     limit: i64,
 ) -> Result<(Vec<Session>, SessionId, i64), Error> {
@@ -334,9 +310,9 @@ pub async fn list<P: Primitives>(
         return Err(Refusal::new(Reason::Invalid, text).into());
     }
 
-    let (mut from, end) = root.below(&["session"]);
+    let (mut from, end) = ROOT.below(&["session"]);
     if after != SessionId::NONE {
-        from = key_after(&session_key(root, after));
+        from = key_after(&session_key(after));
     }
     let range = RangeRequest { limit, ..range_request((from, end)) };
     let response = primitives.range(range).await?;
@@ -347,16 +323,16 @@ pub async fn list<P: Primitives>(
     Ok((sessions, next_after, revision))
 }
 
-pub fn session_key(root: &Root, session: SessionId) -> Vec<u8> {
-    root.key(&["session", session.segment().as_str()])
+pub fn session_key(session: SessionId) -> Vec<u8> {
+    ROOT.key(&["session", session.segment().as_str()])
 }
 
-fn opened_key(root: &Root, client_key: &str) -> Vec<u8> {
-    root.key(&["opened", client_key])
+fn opened_key(client_key: &str) -> Vec<u8> {
+    ROOT.key(&["opened", client_key])
 }
 
-pub(crate) fn ended_key(root: &Root, session: SessionId) -> Vec<u8> {
-    root.key(&["ended", session.segment().as_str()])
+pub(crate) fn ended_key(session: SessionId) -> Vec<u8> {
+    ROOT.key(&["ended", session.segment().as_str()])
 }
 
 async fn read_record<P: Primitives, M: Message + Default>(

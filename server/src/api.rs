@@ -149,7 +149,7 @@ fn services(
     let leases =
         lease::LeaseService { headers: headers(), store: store(), has_legacy_auth, stopping: stopping() };
     let sessions = sessions::SessionService { headers: headers(), store: store(), stopping: stopping() };
-    let locks = locks::LocksService::new(headers(), store());
+    let locks = locks::LocksService { headers: headers(), store: store() };
     let multiplexer = multiplexer::MultiplexerService {
         pipeline: pipeline.clone(),
         locks: locks.clone(),
@@ -188,7 +188,7 @@ fn services(
         entry!(MultiplexerServer, multiplexer),
         entry!(ElectionsServer, elections::ElectionsService::new(headers(), store(), problems.clone())),
         entry!(RegistryServer, registry),
-        entry!(JobsServer, jobs::JobsService::new(headers(), store())),
+        entry!(JobsServer, jobs::JobsService { headers: headers(), store: store() }),
         entry!(LockServer, lock::LockService { headers: headers(), store: store() }),
         entry!(ElectionServer, election::ElectionService { headers: headers(), store: store() }),
         entry!(MembersServer, members::MembersService::new(node, stopping())),

@@ -69,7 +69,7 @@ use tenure_disk::store::Store;
 use tenure_disk::wal::Wal;
 use tenure_proto::internal::MemberPublish;
 use tenure_proto::internal::command::Operation;
-use tenure_recipes::{Root, election, lock};
+use tenure_recipes::{election, lock};
 use tenure_state::level::OLDEST;
 use tenure_state::raise::Skip;
 use tenure_state::{LessorLimits, Machine};
@@ -174,9 +174,7 @@ const RECIPES: Recipes = &[
         kind: "election",
         items_for_events: reconciler::elections_with_deletions,
         item_for_key: reconciler::parse_name,
-        reconcile: |store, name, _| {
-            Box::pin(async move { election::reconcile(&store, &Root::server(), &name).await })
-        },
+        reconcile: |store, name, _| Box::pin(async move { election::reconcile(&store, &name).await }),
     },
     registry::RECIPE,
     tracking::RECIPE,
@@ -202,7 +200,7 @@ const RECIPES: Recipes = &[
         reconcile: |store, name, keys| {
             Box::pin(async move {
                 let keys = keys.unwrap_or_default();
-                lock::reconcile_after(&store, &Root::server(), &name, &keys, store.unix_ms()).await
+                lock::reconcile_after(&store, &name, &keys, store.unix_ms()).await
             })
         },
     },

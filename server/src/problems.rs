@@ -19,7 +19,7 @@ use tenure_problems::census::Census;
 use tenure_problems::{Code, Examination, Kind, Problem, Severity};
 use tenure_proto::internal::RefusedCandidate;
 use tenure_proto::tenure::v1::ProblemLimits;
-use tenure_recipes::Root;
+use tenure_recipes::ROOT;
 use tenure_state::Interval;
 use tokio::sync::Mutex;
 
@@ -177,8 +177,8 @@ impl Problems {
         let unix_ms = self.clock.unix_ms();
         let corrected_unix_ms = unix_ms.cast_signed().saturating_add(clock_correction_ms);
 
-        let (start, end) = Root::server().below(&[]);
-        let mut examination = Examination::new(Root::server(), corrected_unix_ms).in_cluster(self.cluster_id);
+        let (start, end) = ROOT.below(&[]);
+        let mut examination = Examination::new(corrected_unix_ms).in_cluster(self.cluster_id);
         let mut has_all_values = true;
         for entry in scan::keys(view, Interval::new(&start, &end)) {
             examination.add_key(&entry.key, || {

@@ -8,7 +8,6 @@ use tenure_proto::tenure::v1::{DeposeRequest, ElectionResignRequest, Ended};
 
 use super::inventory::{Inventory, Item, LeaseKeys, Role};
 use crate::election::{self, Elections};
-use crate::key::Root;
 use crate::layout::InternalKey;
 use crate::lock::keys::{Part, part};
 use crate::lock::{self, BreakRequest};
@@ -31,7 +30,6 @@ const MARKS_PER_TXN: usize = 128;
 /// Ends the acquisitions with these ids in any state, including ones that have not started yet.
 pub async fn end<P: LeaseKeys>(
     primitives: &P,
-    root: &Root,
     session: SessionId,
     ids: &[i64],
     unix_ms: i64,
@@ -45,24 +43,19 @@ pub async fn end<P: LeaseKeys>(
 
     // Retire the ids, then remove waiters and grants, then acknowledge revocations. An acquisition
     // passes through its states in the same order, so it cannot escape all three steps.
-    let retire = |id| slot::retire(primitives, root, session, id);
+    let retire = |id| slot::retire(primitives, session, id);
     stream::iter(ids.to_vec()).map(Ok).try_for_each_concurrent(CONCURRENCY, retire).await?;
 
-    let call = Call { primitives, root, session, ids: Some(ids.iter().copied().collect()), unix_ms };
+    let call = Call { primitives, session, ids: Some(ids.iter().copied().collect()), unix_ms };
     let kill = None;
     call.clear(kill).await?;
     call.acknowledge().await?;
-    Ok(remove_marks(primitives, root, session, ids).await?)
+    Ok(remove_marks(primitives, session, ids).await?)
 }
 
 /// Deletes the marks that revocations of these acquisitions have left on the session.
-async fn remove_marks<P: LeaseKeys>(
-    primitives: &P,
-    root: &Root,
-    session: SessionId,
-    ids: &[i64],
-) -> Result<(), Failure> {
-    let prefixes: Vec<_> = ids.iter().map(|id| revocation::marks_of(root, session, *id).0).collect();
+async fn remove_marks<P: LeaseKeys>(primitives: &P, session: SessionId, ids: &[i64]) -> Result<(), Failure> {
+    let prefixes: Vec<_> = ids.iter().map(|id| revocation::marks_of(session, *id).0).collect();
     let (marks, _) = primitives.lease_keys(session.lease(), &prefixes).await?.unwrap_or_default();
 
     for batch in marks.chunks(MARKS_PER_TXN) {
@@ -76,21 +69,16 @@ async fn remove_marks<P: LeaseKeys>(
 /// Acknowledges all revocations of a session, which may have ended.
 pub async fn acknowledge_all<P: LeaseKeys>(
     primitives: &P,
-    root: &Root,
     session: SessionId,
     unix_ms: i64,
 ) -> Result<(), Error> {
-    Call { primitives, root, session, ids: None, unix_ms }.acknowledge().await
+    Call { primitives, session, ids: None, unix_ms }.acknowledge().await
 }
 
 /// Returns the barrier keys of a session's revoked grants. A barrier keeps the next waiter from
 /// being granted the lock or elected.
-pub async fn barriers<P: Primitives>(
-    primitives: &P,
-    root: &Root,
-    session: SessionId,
-) -> Result<Vec<Bytes>, Failure> {
-    let pending = revocation::pending(primitives, root, session).await?;
+pub async fn barriers<P: Primitives>(primitives: &P, session: SessionId) -> Result<Vec<Bytes>, Failure> {
+    let pending = revocation::pending(primitives, session).await?;
     Ok(pending.into_iter().map(|pending| pending.record.barrier).filter(|key| !key.is_empty()).collect())
 }
 
@@ -98,28 +86,23 @@ pub async fn barriers<P: Primitives>(
 ///
 /// Successors wait until the owner acknowledges the revocation or the session's remaining TTL has
 /// passed. `unused_lease` is a free lease id for the record of the session's end.
-pub async fn kill<P: LeaseKeys>(
-    primitives: &P,
-    root: &Root,
-    unused_lease: i64,
-    ended: &Ended,
-) -> Result<bool, Error> {
+pub async fn kill<P: LeaseKeys>(primitives: &P, unused_lease: i64, ended: &Ended) -> Result<bool, Error> {
     let session = ended.session();
     // Without a list of ids, the call selects all acquisitions of the session.
-    let call = Call { primitives, root, session, ids: None, unix_ms: ended.unix_ms };
+    let call = Call { primitives, session, ids: None, unix_ms: ended.unix_ms };
 
     // Once the end is on record, no acquisition can start.
-    let existed = session::record_kill(primitives, root, unused_lease, ended).await?;
+    let existed = session::record_kill(primitives, unused_lease, ended).await?;
     call.clear(Some(ended)).await?;
 
     if ended.skip_delay {
-        for pending in revocation::pending(primitives, root, session).await? {
+        for pending in revocation::pending(primitives, session).await? {
             call.skip_wait(pending).await?;
         }
     }
 
     // Start the timers before revoking the lease, because they last for the lease's remaining TTL.
-    revocation::start_timers(primitives, root, session).await?;
+    revocation::start_timers(primitives, session).await?;
     if existed {
         session::revoke(primitives, session).await?;
     }
@@ -129,7 +112,6 @@ pub async fn kill<P: LeaseKeys>(
 /// An operation on the selected acquisitions of one session.
 struct Call<'a, P> {
     primitives: &'a P,
-    root: &'a Root,
     session: SessionId,
     /// `None` selects all acquisitions.
     ids: Option<BTreeSet<i64>>,
@@ -142,8 +124,7 @@ impl<P: LeaseKeys> Call<'_, P> {
     /// waiter can be granted its lock in the meantime.
     async fn clear(&self, kill: Option<&Ended>) -> Result<(), Error> {
         for _ in 0..PASSES_MAX {
-            let inventory =
-                Inventory::read(self.primitives, self.root, self.session, self.ids.as_ref()).await?;
+            let inventory = Inventory::read(self.primitives, self.session, self.ids.as_ref()).await?;
             let mut items = inventory.map(|inventory| inventory.items).unwrap_or_default();
             if items.is_empty() {
                 return Ok(());
@@ -165,7 +146,7 @@ impl<P: LeaseKeys> Call<'_, P> {
         items.retain(|item| match &item.role {
             Role::Waiter { keys } => {
                 // A lock and an election may have the same name. `part` parses only lock keys.
-                let is_lock = part(self.root, &keys[0]).is_some();
+                let is_lock = part(&keys[0]).is_some();
                 seen_queues.insert((item.name.clone(), is_lock))
             }
             Role::Holder(..) | Role::Leader => true,
@@ -199,18 +180,18 @@ impl<P: LeaseKeys> Call<'_, P> {
 
     /// Ends one grant or term. For a waiter, whose keys are deleted already, reconciles its queue.
     async fn clear_one(&self, item: Item, kill: Option<&Ended>) -> Result<(), Error> {
-        let Call { primitives, root, unix_ms, .. } = *self;
+        let Call { primitives, unix_ms, .. } = *self;
         let Item { acquisition_id, name, created, role, .. } = item;
         let token = Token(created);
 
         match (role, kill) {
             (Role::Waiter { keys }, _) => self.reconcile(&keys[0]).await?,
             (Role::Holder(owner, _), None) => {
-                lock::release_tracked(primitives, root, &name, token, Some(&owner), acquisition_id, unix_ms)
+                lock::release_tracked(primitives, &name, token, Some(&owner), acquisition_id, unix_ms)
                     .await?;
             }
             (Role::Holder(owner, _), Some(ended)) => {
-                lock::revoke_killed(primitives, root, &name, token, &owner, ended).await?;
+                lock::revoke_killed(primitives, &name, token, &owner, ended).await?;
             }
             (Role::Leader, None) => {
                 self.elections()
@@ -225,8 +206,7 @@ impl<P: LeaseKeys> Call<'_, P> {
     /// Removes the selected revocations, and reads again until none is left.
     async fn acknowledge(&self) -> Result<(), Error> {
         for _ in 0..PASSES_MAX {
-            let pending =
-                revocation::pending_of(self.primitives, self.root, self.session, self.ids.as_ref()).await?;
+            let pending = revocation::pending_of(self.primitives, self.session, self.ids.as_ref()).await?;
             if pending.is_empty() {
                 return Ok(());
             }
@@ -250,13 +230,11 @@ impl<P: LeaseKeys> Call<'_, P> {
 
     /// Runs the due transitions of the lock or election that `key` belongs to.
     async fn reconcile(&self, key: &[u8]) -> Result<(), Failure> {
-        match InternalKey::parse(self.root, key) {
+        match InternalKey::parse(key) {
             Some(InternalKey::Lock(name, _)) => {
-                lock::reconcile_after(self.primitives, self.root, &name, &[key], self.unix_ms).await
+                lock::reconcile_after(self.primitives, &name, &[key], self.unix_ms).await
             }
-            Some(InternalKey::Election(name, _)) => {
-                election::reconcile(self.primitives, self.root, &name).await
-            }
+            Some(InternalKey::Election(name, _)) => election::reconcile(self.primitives, &name).await,
             _ => Ok(()),
         }
     }
@@ -271,9 +249,9 @@ impl<P: LeaseKeys> Call<'_, P> {
         let token = revocation.token();
 
         // The barrier belongs either to a lock or to an election.
-        if let Some((name, Part::Revoked(owner))) = part(self.root, &barrier) {
+        if let Some((name, Part::Revoked(owner))) = part(&barrier) {
             let request = BreakRequest { skip_delay: true, unix_ms: self.unix_ms, ..BreakRequest::default() };
-            lock::break_grant(self.primitives, self.root, &name, token, Some(&owner), &request).await?;
+            lock::break_grant(self.primitives, &name, token, Some(&owner), &request).await?;
         } else {
             let request = DeposeRequest {
                 name: revocation.name,
@@ -287,7 +265,7 @@ impl<P: LeaseKeys> Call<'_, P> {
     }
 
     fn elections(&self) -> Elections<P> {
-        Elections::new(self.primitives.clone(), self.root.clone())
+        Elections::new(self.primitives.clone())
     }
 
     fn contention_error(&self) -> Error {

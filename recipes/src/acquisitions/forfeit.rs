@@ -4,7 +4,7 @@ use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::{DeposeRequest, LockQueued};
 
 use crate::election::Elections;
-use crate::key::Root;
+use crate::key::ROOT;
 use crate::layout::{ElectionKey, InstanceKey, InternalKey, RegistryKey};
 use crate::lock::keys::{Part, part};
 use crate::lock::{self, BreakRequest, QueuePlace};
@@ -25,43 +25,41 @@ const REASON: &str = "the session's user no longer has the permission";
 /// A key that fails does not keep the others from being handled. The last error is returned.
 pub async fn forfeit<P: Primitives>(
     primitives: &P,
-    root: &Root,
     session: SessionId,
     keys: Vec<Vec<u8>>,
     unix_ms: i64,
 ) -> Result<(), Error> {
-    let call = Call { primitives, root, session, unix_ms };
+    let call = Call { primitives, session, unix_ms };
     let mut result = Ok(());
     for key in keys {
         result = call.forfeit(key).await.and(result);
     }
 
-    revocation::start_timers(primitives, root, session).await?;
+    revocation::start_timers(primitives, session).await?;
     result
 }
 
 struct Call<'a, P> {
     primitives: &'a P,
-    root: &'a Root,
     session: SessionId,
     unix_ms: i64,
 }
 
 impl<P: Primitives> Call<'_, P> {
     async fn forfeit(&self, key: Vec<u8>) -> Result<(), Error> {
-        let Call { primitives, root, session, unix_ms } = *self;
+        let Call { primitives, session, unix_ms } = *self;
         let mut found = Reads::default().key(key).run(primitives, Freshness::Linearizable).await?;
         let Some(kv) = found.take_one().filter(|kv| kv.lease == session.lease()) else { return Ok(()) };
 
-        match part(root, &kv.key) {
+        match part(&kv.key) {
             Some((name, Part::Holder { owner, .. })) => {
                 let request = BreakRequest { reason: REASON.to_owned(), unix_ms, ..BreakRequest::default() };
-                lock::revoke_forfeited(primitives, root, &name, Token::of(&kv), &owner, &request).await?;
+                lock::revoke_forfeited(primitives, &name, Token::of(&kv), &owner, &request).await?;
             }
             Some((_, Part::Queued { number, owner })) => {
                 let LockQueued { locks, .. } = decode(&kv)?;
                 let waiter = QueuePlace { owner, locks, number, revision: found.revision };
-                lock::abandon(primitives, root, &waiter, unix_ms).await?;
+                lock::abandon(primitives, &waiter, unix_ms).await?;
             }
             Some((_, Part::Broken(_))) => self.delete(&kv).await?,
             // A waiter's position goes with its queue entry.
@@ -73,11 +71,11 @@ impl<P: Primitives> Call<'_, P> {
 
     /// Handles a key that is not a lock's.
     async fn forfeit_other(&self, kv: &KeyValue) -> Result<(), Error> {
-        if !kv.key.starts_with(self.root.as_bytes()) {
+        if !kv.key.starts_with(ROOT.as_bytes()) {
             return self.delete(kv).await;
         }
 
-        match InternalKey::parse(self.root, &kv.key) {
+        match InternalKey::parse(&kv.key) {
             Some(InternalKey::Election(name, ElectionKey::Leader(_))) => {
                 let request = DeposeRequest {
                     name,
@@ -85,7 +83,7 @@ impl<P: Primitives> Call<'_, P> {
                     note: REASON.to_owned(),
                     ..DeposeRequest::default()
                 };
-                Elections::new(self.primitives.clone(), self.root.clone()).depose(&request).await.map(drop)
+                Elections::new(self.primitives.clone()).depose(&request).await.map(drop)
             }
             Some(
                 InternalKey::Election(_, ElectionKey::Candidate { .. } | ElectionKey::Deposed)
@@ -100,7 +98,7 @@ impl<P: Primitives> Call<'_, P> {
         let mut step = Step::default();
         step.require_unchanged(kv.key.to_vec(), kv.mod_revision);
         step.delete(kv.key.to_vec());
-        tracking::notify(&mut step, self.root, self.session);
+        tracking::notify(&mut step, self.session);
 
         step.run(self.primitives).await?;
         Ok(())

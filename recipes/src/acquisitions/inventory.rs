@@ -8,7 +8,7 @@ use bytes::Bytes;
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::{Candidate, LockHolding, LockQueued};
 
-use crate::key::Root;
+use crate::key::ROOT;
 use crate::layout::{ElectionKey, InternalKey};
 use crate::lock::Owner;
 use crate::lock::keys::{Keys, Part};
@@ -69,11 +69,10 @@ impl Inventory {
     /// if the session has ended.
     pub async fn read<P: LeaseKeys>(
         primitives: &P,
-        root: &Root,
         session: SessionId,
         ids: Option<&BTreeSet<i64>>,
     ) -> Result<Option<Inventory>, Failure> {
-        let prefixes = [root.below(&["lock"]).0, root.below(&["election"]).0];
+        let prefixes = [ROOT.below(&["lock"]).0, ROOT.below(&["election"]).0];
         let found = match ids {
             Some(ids) => primitives.acquisition_keys(session.lease(), &prefixes, ids).await?,
             None => primitives.lease_keys(session.lease(), &prefixes).await?,
@@ -83,7 +82,7 @@ impl Inventory {
         let mut items = Vec::with_capacity(keys.len());
         for kv in &keys {
             // A damaged value must not fail the whole session's renewals.
-            items.extend(decode_item(root, kv).ok().flatten());
+            items.extend(decode_item(kv).ok().flatten());
         }
         items.retain(|item| ids.is_none_or(|ids| ids.contains(&item.acquisition_id)));
         Ok(Some(Inventory { items, revision }))
@@ -91,16 +90,16 @@ impl Inventory {
 }
 
 /// Decodes the key of a holder, waiter, leader or candidate. Returns `None` for any other key.
-fn decode_item(root: &Root, kv: &KeyValue) -> Result<Option<Item>, Failure> {
+fn decode_item(kv: &KeyValue) -> Result<Option<Item>, Failure> {
     let of_candidate = || decode(kv).map(|candidate: Candidate| candidate.acquisition_id);
-    let (name, acquisition_id, role) = match InternalKey::parse(root, &kv.key) {
+    let (name, acquisition_id, role) = match InternalKey::parse(&kv.key) {
         Some(InternalKey::Lock(name, Part::Holder { owner, .. })) => {
             let holding: LockHolding = decode(kv)?;
             (name, holding.acquisition_id, Role::Holder(owner, holding))
         }
         Some(InternalKey::Lock(name, Part::Queued { owner, .. })) => {
             let LockQueued { acquisition_id, .. } = decode(kv)?;
-            let keys = vec![kv.key.to_vec(), Keys::new(root, &name).place(&owner)];
+            let keys = vec![kv.key.to_vec(), Keys::new(&name).place(&owner)];
             (name, acquisition_id, Role::Waiter { keys })
         }
         Some(InternalKey::Election(name, ElectionKey::Leader(_))) => (name, of_candidate()?, Role::Leader),

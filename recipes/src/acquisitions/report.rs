@@ -10,7 +10,6 @@ use tenure_proto::tenure::v1::acquisition::State;
 use tenure_proto::tenure::v1::{Acquisition, RevocationRecord, SessionReport};
 
 use super::inventory::{Inventory, Item, LeaseKeys, Role};
-use crate::key::Root;
 use crate::numbers::{SessionId, Token};
 use crate::primitives::{Changes, Failure, Primitives};
 use crate::reads::decode;
@@ -22,21 +21,19 @@ const ATTEMPTS_MAX: usize = 8;
 /// Returns a session's report, or `None` if the session has ended. Linearizable.
 pub async fn report<P: LeaseKeys>(
     primitives: &P,
-    root: &Root,
     session: SessionId,
 ) -> Result<Option<SessionReport>, Failure> {
-    report_with_guards(primitives, root, session, i64::MAX).await
+    report_with_guards(primitives, session, i64::MAX).await
 }
 
 /// Returns a report in which the grants after the revision `guards_after` have their guards.
 async fn report_with_guards<P: LeaseKeys>(
     primitives: &P,
-    root: &Root,
     session: SessionId,
     guards_after: i64,
 ) -> Result<Option<SessionReport>, Failure> {
     for _ in 0..ATTEMPTS_MAX {
-        match read(primitives, root, session, guards_after).await {
+        match read(primitives, session, guards_after).await {
             // The inventory's revision was compacted before the remaining keys were read.
             Err(Failure::Compacted { .. }) => {}
             result => return result,
@@ -50,12 +47,11 @@ async fn report_with_guards<P: LeaseKeys>(
 /// Makes one attempt to build the report, reading all keys at the inventory's revision.
 async fn read<P: LeaseKeys>(
     primitives: &P,
-    root: &Root,
     session: SessionId,
     guards_after: i64,
 ) -> Result<Option<SessionReport>, Failure> {
     let all_ids = None;
-    let inventory = Inventory::read(primitives, root, session, all_ids).await?;
+    let inventory = Inventory::read(primitives, session, all_ids).await?;
     let Some(Inventory { mut items, revision }) = inventory else { return Ok(None) };
 
     let mut acquisitions = BTreeMap::new();
@@ -67,20 +63,19 @@ async fn read<P: LeaseKeys>(
             && acquisition.state() == State::Granted
         {
             acquisition.guard = Some(guard::of(&item.key, Token(item.created)));
-            acquisition.epoch = election::epoch_of(root, &item.name, &item.key).unwrap_or_default().0;
+            acquisition.epoch = election::epoch_of(&item.name, &item.key).unwrap_or_default().0;
         }
 
         // A leader's entry also carries the election's pending handover request.
         if let [Item { role: Role::Leader, name, .. }] = items {
-            let handover =
-                read_at(primitives, (election::handover_key(root, name), Vec::new()), revision).await?;
+            let handover = read_at(primitives, (election::handover_key(name), Vec::new()), revision).await?;
             acquisition.handover = handover.first().and_then(|kv| decode(kv).ok());
         }
         acquisitions.insert(acquisition.id, acquisition);
     }
 
     // A revoked acquisition is reported as revoked even if some of its keys still exist.
-    let revocations = read_at(primitives, revocation::range(root, session), revision).await?;
+    let revocations = read_at(primitives, revocation::range(session), revision).await?;
     for kv in revocations {
         // A damaged record must not fail the renewal. Its grant is missing, and so counts as lost.
         let Ok(RevocationRecord { acquisition_id: id, revocation, .. }) = decode(&kv) else { continue };
@@ -138,7 +133,6 @@ async fn read_at<P: Primitives>(
 /// The reports of a session that is being followed.
 pub struct Reports<P: Primitives> {
     primitives: P,
-    root: Root,
     session: SessionId,
     /// Watches of the notice key and of the session's record. `None` while a report is due.
     watches: Option<(P::Changes, P::Changes)>,
@@ -147,8 +141,8 @@ pub struct Reports<P: Primitives> {
 }
 
 /// Follows a session's reports. The watches start with the first [`Reports::read`].
-pub fn follow<P: LeaseKeys>(primitives: &P, root: &Root, session: SessionId) -> Reports<P> {
-    Reports { primitives: primitives.clone(), root: root.clone(), session, watches: None, reported: None }
+pub fn follow<P: LeaseKeys>(primitives: &P, session: SessionId) -> Reports<P> {
+    Reports { primitives: primitives.clone(), session, watches: None, reported: None }
 }
 
 impl<P: LeaseKeys> Reports<P> {
@@ -169,14 +163,14 @@ impl<P: LeaseKeys> Reports<P> {
     /// Reads the session's current report and starts watching for later changes. Returns `None` if
     /// the session has ended.
     pub async fn read(&mut self) -> Result<Option<SessionReport>, Failure> {
-        let Reports { primitives, root, session, watches, reported } = self;
-        let report = report_with_guards(primitives, root, *session, reported.unwrap_or(i64::MAX)).await?;
+        let Reports { primitives, session, watches, reported } = self;
+        let report = report_with_guards(primitives, *session, reported.unwrap_or(i64::MAX)).await?;
         let Some(report) = report else { return Ok(None) };
         *reported = Some(report.revision);
 
         let from = report.revision + 1;
-        let notices = primitives.watch(tracking::notice_key(root, *session), Vec::new(), from).await?;
-        let record = primitives.watch(session::session_key(root, *session), Vec::new(), from).await?;
+        let notices = primitives.watch(tracking::notice_key(*session), Vec::new(), from).await?;
+        let record = primitives.watch(session::session_key(*session), Vec::new(), from).await?;
         *watches = Some((notices, record));
         Ok(Some(report))
     }

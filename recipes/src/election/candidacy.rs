@@ -69,14 +69,8 @@ impl<P: Primitives> Elections<P> {
         loop {
             // Read the slot before the election. If the acquisition id is then used but the
             // candidate is missing, the acquisition has certainly ended.
-            let slot = Slot::read(
-                &self.primitives,
-                &self.root,
-                session,
-                request.acquisition_id,
-                Freshness::Linearizable,
-            )
-            .await?;
+            let slot = Slot::read(&self.primitives, session, request.acquisition_id, Freshness::Linearizable)
+                .await?;
             let state = self.read(keys, Candidates::All).await?;
             let has_entered = state.candidate(id, session).is_some_and(is_same_acquisition);
             if has_entered {
@@ -262,7 +256,7 @@ impl<P: Primitives> Elections<P> {
 
         let is_tracked = candidate.acquisition_id != 0;
         if is_tracked {
-            tracking::notify(&mut step, &self.root, candidate.session());
+            tracking::notify(&mut step, candidate.session());
         }
         step
     }

@@ -1,13 +1,12 @@
 //! Builds and parses the keys of an election. Their layout is a public contract
 //! (docs/reference/key-layout.md).
 
-use crate::key::Root;
+use crate::key::ROOT;
 use crate::numbers::{Epoch, SessionId};
 
 /// Builds the keys of one election.
 #[derive(Clone, Debug)]
 pub(super) struct Keys {
-    root: Root,
     name: String,
 }
 
@@ -92,12 +91,8 @@ impl Timer {
 }
 
 impl Keys {
-    pub(super) fn new(root: Root, name: &str) -> Keys {
-        Keys { root, name: name.to_owned() }
-    }
-
-    pub(super) fn root(&self) -> &Root {
-        &self.root
+    pub(super) fn new(name: &str) -> Keys {
+        Keys { name: name.to_owned() }
     }
 
     pub(super) fn name(&self) -> &str {
@@ -107,7 +102,7 @@ impl Keys {
     /// Returns the policy's key. It is outside the election's other keys, so that one range lists
     /// all elections.
     pub(super) fn policy(&self) -> Vec<u8> {
-        self.root.key(&["elections", &self.name])
+        ROOT.key(&["elections", &self.name])
     }
 
     pub(super) fn latest_term(&self) -> Vec<u8> {
@@ -179,7 +174,7 @@ impl Keys {
 
     /// Parses a key. Returns `None` for other elections' keys and for keys without a role.
     pub(super) fn parse_role(&self, key: &[u8]) -> Option<KeyRole> {
-        let segments = self.root.segments(key)?;
+        let segments = ROOT.segments(key)?;
         let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
         let ["election", name, rest @ ..] = &segments[..] else { return None };
         KeyRole::parse(rest).filter(|_| *name == self.name)
@@ -188,13 +183,13 @@ impl Keys {
     fn key(&self, rest: &[&str]) -> Vec<u8> {
         let mut segments = vec!["election", &self.name];
         segments.extend(rest);
-        self.root.key(&segments)
+        ROOT.key(&segments)
     }
 
     fn below(&self, rest: &[&str]) -> (Vec<u8>, Vec<u8>) {
         let mut segments = vec!["election", &self.name];
         segments.extend(rest);
-        self.root.below(&segments)
+        ROOT.below(&segments)
     }
 }
 
@@ -211,7 +206,7 @@ mod tests {
 
     #[test]
     fn keys_parse_back_to_their_roles() {
-        let keys = Keys::new(Root::server(), "db/main");
+        let keys = Keys::new("db/main");
         let candidate = KeyRole::Candidate { id: "n/1".into(), session: SessionId(-7) };
 
         for (key, role) in [
@@ -229,7 +224,7 @@ mod tests {
             assert!((from..to).contains(&key));
         }
 
-        assert_eq!(keys.parse_role(&Keys::new(Root::server(), "db").latest_term()), None);
+        assert_eq!(keys.parse_role(&Keys::new("db").latest_term()), None);
         assert_eq!(keys.parse_role(&keys.policy()), None);
     }
 }

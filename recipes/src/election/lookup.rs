@@ -13,7 +13,7 @@ use super::keys::{Keys, Timer};
 use super::state::{self, Candidates, State};
 use super::{Elections, header, quorum, validate};
 use crate::guard;
-use crate::key::key_after;
+use crate::key::{ROOT, key_after};
 use crate::numbers::{Epoch, HasEpoch, HasToken};
 use crate::primitives::{Failure, Primitives};
 use crate::reads::{Freshness, Reads, range_request};
@@ -136,10 +136,10 @@ impl<P: Primitives> Elections<P> {
             _ => ELECTIONS_PAGE_MAX,
         };
 
-        let (first, to) = self.root.below(&["elections"]);
-        let mut from = first.max(self.root.key(&["elections", &request.prefix]));
+        let (first, to) = ROOT.below(&["elections"]);
+        let mut from = first.max(ROOT.key(&["elections", &request.prefix]));
         if !request.after.is_empty() {
-            from = from.max(key_after(&self.root.key(&["elections", &request.after])));
+            from = from.max(key_after(&ROOT.key(&["elections", &request.after])));
         }
 
         // One extra key shows whether there is another page.
@@ -151,7 +151,7 @@ impl<P: Primitives> Elections<P> {
         let mut names: Vec<String> = response
             .kvs
             .iter()
-            .filter_map(|kv| self.root.segments(&kv.key)?.into_iter().nth(1))
+            .filter_map(|kv| ROOT.segments(&kv.key)?.into_iter().nth(1))
             .take_while(|name| name.starts_with(&request.prefix))
             .collect();
         let page_size = usize::try_from(limit).unwrap_or(names.len());

@@ -121,8 +121,7 @@ impl<P: Primitives> Elections<P> {
     async fn acknowledge(&self, keys: &Keys, leader: &Candidate, token: Token) -> Result<(), Failure> {
         let (session, owner) = (leader.session(), None);
         if leader.acquisition_id == 0
-            && revocation::acknowledge(&self.primitives, &self.root, session, keys.name(), owner, token)
-                .await?
+            && revocation::acknowledge(&self.primitives, session, keys.name(), owner, token).await?
         {
             self.run_due_transitions(keys).await?;
         }

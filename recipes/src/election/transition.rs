@@ -158,13 +158,11 @@ impl Transition {
     /// Appends the operations for tracked acquisitions: notifies the sessions of the leader and the
     /// successor, and writes or deletes the leader's revocation record.
     fn track(&self, keys: &Keys, state: &State, step: &mut Step) {
-        let root = keys.root();
-
         let elected = self.start.as_ref().map(|start| &start.candidate.value);
         let leading = state.last_leader().filter(|_| state.has_leader);
         let affected = elected.into_iter().chain(leading);
         for candidate in affected.filter(|candidate| candidate.acquisition_id != 0) {
-            tracking::notify(step, root, candidate.session());
+            tracking::notify(step, candidate.session());
         }
 
         let Some(leader) = state.last_leader() else { return };
@@ -179,11 +177,11 @@ impl Transition {
                 revocation,
                 barrier: barrier.into(),
             };
-            revocation::begin(step, root, &record, None);
+            revocation::begin(step, &record, None);
         }
         // A revocation's record is removed together with its barrier.
         if self.stopped_timers.contains(&Timer::Revocation) {
-            step.delete(revocation::key(root, leader.session(), acquisition_id, keys.name(), None));
+            step.delete(revocation::key(leader.session(), acquisition_id, keys.name(), None));
         }
     }
 

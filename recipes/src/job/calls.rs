@@ -6,7 +6,6 @@ use tenure_proto::tenure::v1::FinishJobRequest;
 use tenure_proto::tenure::v1::check_job_response::Outcome;
 
 use super::slot::{Claim, Runner, Slot};
-use crate::key::Root;
 use crate::lock;
 use crate::numbers::HasToken;
 use crate::primitives::{Failure, NO_LEASE, Primitives};
@@ -33,15 +32,11 @@ pub enum Start {
 }
 
 /// Returns the latest run, or `None` if the job has never run.
-pub async fn inspect<P: Primitives>(
-    primitives: &P,
-    root: &Root,
-    name: &str,
-) -> Result<Option<Latest>, Error> {
+pub async fn inspect<P: Primitives>(primitives: &P, name: &str) -> Result<Option<Latest>, Error> {
     for _ in 0..ATTEMPTS_MAX {
         let (Some(run), mod_revision) = read(primitives, name).await? else { return Ok(None) };
         let is_interrupted = run.state == RunState::Started
-            && !lock::check(primitives, root, name, run.token(), None).await?.current;
+            && !lock::check(primitives, name, run.token(), None).await?.current;
 
         // The job may have finished and released its lock between the two reads.
         if !is_interrupted || read(primitives, name).await?.1 == mod_revision {
@@ -76,7 +71,6 @@ pub async fn note_skip<P: Primitives>(primitives: &P, name: &str, slot: &Slot) -
 /// Records the start of `slot` if it is due. The time in `runner` must be the server's.
 pub async fn start<P: Primitives>(
     primitives: &P,
-    root: &Root,
     name: &str,
     slot: &Slot,
     runner: &Runner,
@@ -86,7 +80,7 @@ pub async fn start<P: Primitives>(
 
     for _ in 0..ATTEMPTS_MAX {
         let (last, mod_revision) = read(primitives, name).await?;
-        let guarded = lock::require_exclusive(primitives, root, name, runner.token).await?;
+        let guarded = lock::require_exclusive(primitives, name, runner.token).await?;
 
         let run = match slot.claim(last, runner) {
             Claim::Due(run) => run,
@@ -111,7 +105,6 @@ pub async fn start<P: Primitives>(
 /// returned unchanged, also after the grant has ended.
 pub async fn finish<P: Primitives>(
     primitives: &P,
-    root: &Root,
     request: &FinishJobRequest,
     unix_ms: i64,
 ) -> Result<Record, Error> {
@@ -125,7 +118,7 @@ pub async fn finish<P: Primitives>(
             own => own,
         };
 
-        let guarded = lock::require_exclusive(primitives, root, name, token).await?;
+        let guarded = lock::require_exclusive(primitives, name, token).await?;
         let Some(run) = own else {
             let text =
                 format!("job {name:?} has no run with token {token}: it was not started, or was reset");

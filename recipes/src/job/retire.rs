@@ -6,10 +6,10 @@ use tenure_proto::tenure::v1::retire_response::Outcome;
 use crate::lock::keys::{Keys, ORIGINAL, UPGRADED};
 use crate::reads::{Freshness, Reads};
 use crate::step::Step;
-use crate::{Error, Primitives, Root, check};
+use crate::{Error, Primitives, check};
 
 /// Deletes a job's record, unless its lock is held. Refuses to delete a value that is not a record.
-pub async fn retire(primitives: &impl Primitives, root: &Root, name: &str) -> Result<Outcome, Error> {
+pub async fn retire(primitives: &impl Primitives, name: &str) -> Result<Outcome, Error> {
     check::name("job", name)?;
     let mut found = Reads::default().key(Record::key(name)).run(primitives, Freshness::Linearizable).await?;
     let Some(kv) = found.take_one() else { return Ok(Outcome::NotFound) };
@@ -17,7 +17,7 @@ pub async fn retire(primitives: &impl Primitives, root: &Root, name: &str) -> Re
 
     let mut step = Step::default();
     for upgraded in [ORIGINAL, UPGRADED] {
-        let (from, to) = Keys::new(root, name).holders(upgraded);
+        let (from, to) = Keys::new(name).holders(upgraded);
         step.require_empty(from, to);
     }
     step.delete(kv.key);

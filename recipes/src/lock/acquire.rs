@@ -19,7 +19,6 @@ use super::records::{StoredRecord, decode_policy, read_waiters, record_prefix};
 use super::request::{LockRequest, admits, settle_capacity};
 use super::{ATTEMPTS_MAX, contention_error};
 use crate::attempt::Attempt;
-use crate::key::Root;
 use crate::numbers::Token;
 use crate::planted::{self, Bug};
 use crate::primitives::{Failure, NO_LEASE, Primitives};
@@ -62,12 +61,11 @@ pub enum Acquired {
 /// reports [`Acquired::Busy`] otherwise.
 pub async fn acquire<P: Primitives>(
     primitives: &P,
-    root: &Root,
     request: LockRequest,
     queue: bool,
 ) -> Result<Acquired, Error> {
     let is_cancelled = AtomicBool::new(false);
-    acquire_checked(primitives, root, &request.checked()?, queue, &is_cancelled).await
+    acquire_checked(primitives, &request.checked()?, queue, &is_cancelled).await
 }
 
 /// Acquires like [`acquire`], with a request that [`LockRequest::checked`] has returned.
@@ -76,14 +74,13 @@ pub async fn acquire<P: Primitives>(
 /// earlier attempts have achieved, or else fails as an ended acquisition.
 pub async fn acquire_checked<P: Primitives>(
     primitives: &P,
-    root: &Root,
     request: &LockRequest,
     queue: bool,
     is_cancelled: &AtomicBool,
 ) -> Result<Acquired, Error> {
     debug_assert!((1..=super::request::LOCKS_MAX).contains(&request.locks.len()));
     debug_assert!(request.locks.is_sorted_by(|a, b| a.name < b.name));
-    let mut call = Call { primitives, root, queue, is_cancelled: false, turns: Turns::overlapping() };
+    let mut call = Call { primitives, queue, is_cancelled: false, turns: Turns::overlapping() };
 
     for attempt in 0..ATTEMPTS_MAX {
         call.is_cancelled = attempt > 0 && is_cancelled.load(Ordering::Relaxed);
@@ -111,7 +108,6 @@ pub async fn acquire_checked<P: Primitives>(
 
 struct Call<'a, P> {
     primitives: &'a P,
-    root: &'a Root,
     queue: bool,
     is_cancelled: bool,
     turns: Turns,
@@ -209,7 +205,7 @@ impl<P: Primitives> Call<'_, P> {
         let mut reads = Reads::default();
         let mut locks = Vec::with_capacity(request.locks.len());
         for spec in &request.locks {
-            let keys = Keys::new(self.root, &spec.name);
+            let keys = Keys::new(&spec.name);
             let stored = StoredRecord { key: keys.state().into(), ..StoredRecord::default() };
             let policy_key = Bytes::from(keys.policy());
             reads = reads.key(stored.key.clone()).key(policy_key.clone());
@@ -219,7 +215,7 @@ impl<P: Primitives> Call<'_, P> {
             locks.push(LockState { stored, policy_key, ..LockState::default() });
         }
 
-        let slot_keys = SlotKeys::new(self.root, request.owner.session, request.acquisition_id)?;
+        let slot_keys = SlotKeys::new(request.owner.session, request.acquisition_id)?;
         let mut found = slot_keys.add_to(reads).run(self.primitives, freshness).await?;
 
         // The results have the order of the reads.
@@ -249,7 +245,7 @@ impl<P: Primitives> Call<'_, P> {
         debug_assert_eq!(snapshot.locks.len(), request.locks.len());
         let mut step = Step::default();
         for (spec, lock) in request.locks.iter().zip(&snapshot.locks) {
-            let keys = Keys::new(self.root, &spec.name);
+            let keys = Keys::new(&spec.name);
             step.require_unchanged(lock.policy_key.clone(), lock.policy_revision);
             if spec.mode() != LockMode::Exclusive {
                 step.require_absent(keys.mark(&request.owner));
@@ -264,16 +260,15 @@ impl<P: Primitives> Call<'_, P> {
     /// gets the existing grants or queue position. Any other request fails with an identity
     /// conflict, unless the keys are only leftovers of an ended grant.
     async fn resume(&self, request: &LockRequest, revision: i64) -> Result<Attempt<Acquired>, Error> {
-        let Call { primitives, root, .. } = *self;
+        let Call { primitives, .. } = *self;
         // Only a request with an acquisition id is tracked.
         let untracked = request.acquisition_id == 0;
 
         let (claim, claim_revision) =
-            read_claim(primitives, root, &request.owner, &request.locks, Freshness::AtLeast(revision))
-                .await?;
+            read_claim(primitives, &request.owner, &request.locks, Freshness::AtLeast(revision)).await?;
         match claim {
             Claim::Held(held) if untracked => {
-                return Ok(Attempt::Done(existing_grants(root, request, &held, claim_revision)?));
+                return Ok(Attempt::Done(existing_grants(request, &held, claim_revision)?));
             }
             Claim::Waiting(waiter) if untracked => {
                 return Ok(Attempt::Done(existing_waiter(request, waiter)?));
@@ -287,7 +282,7 @@ impl<P: Primitives> Call<'_, P> {
         // The mark of a lost or revoked grant may remain. It must be removed before a new grant.
         for spec in &request.locks {
             // A revoked grant has not ended while its barrier exists.
-            let barrier = Reads::default().key(Keys::new(root, &spec.name).revoked(&request.owner));
+            let barrier = Reads::default().key(Keys::new(&spec.name).revoked(&request.owner));
             let is_being_revoked =
                 barrier.run(primitives, Freshness::AtLeast(revision)).await?.take_one().is_some();
             if is_being_revoked {
@@ -297,7 +292,7 @@ impl<P: Primitives> Call<'_, P> {
                 );
                 return Err(Refusal::new(Reason::IdentityConflict, text).into());
             }
-            run_due_transitions(primitives, root, &spec.name, request.unix_ms).await?;
+            run_due_transitions(primitives, &spec.name, request.unix_ms).await?;
         }
         Ok(Attempt::Retry)
     }
@@ -310,19 +305,19 @@ impl<P: Primitives> Call<'_, P> {
         snapshot: &Snapshot,
         used_id_error: Refusal,
     ) -> Result<Attempt<Acquired>, Error> {
-        let Call { primitives, root, .. } = *self;
+        let Call { primitives, .. } = *self;
         let id = request.acquisition_id;
 
         let (claim, revision) =
-            read_claim(primitives, root, &request.owner, &request.locks, Freshness::Linearizable).await?;
+            read_claim(primitives, &request.owner, &request.locks, Freshness::Linearizable).await?;
         match claim {
             Claim::Held(held) if held.iter().all(|grant| grant.holding.acquisition_id == id) => {
-                return Ok(Attempt::Done(existing_grants(root, request, &held, revision)?));
+                return Ok(Attempt::Done(existing_grants(request, &held, revision)?));
             }
             Claim::Waiting(waiter) => {
                 // The entry is missing if the waiter was granted the lock or left after the
                 // previous read.
-                let Some(entry) = queue_entry(primitives, root, &waiter).await? else {
+                let Some(entry) = queue_entry(primitives, &waiter).await? else {
                     return Ok(Attempt::Retry);
                 };
                 if entry.queued.acquisition_id == id {
@@ -355,7 +350,7 @@ impl<P: Primitives> Call<'_, P> {
     /// Returns whether the lock has waiters. This needs a read of the queue, because the record's
     /// queue start (`line`) stays set after the last waiter has left.
     async fn has_waiters(&self, spec: &LockSpec, lock: &LockState, revision: i64) -> Result<bool, Failure> {
-        let keys = Keys::new(self.root, &spec.name);
+        let keys = Keys::new(&spec.name);
         let queue_start = &lock.stored.record.line;
         let head = read_waiters(self.primitives, &keys, queue_start, 1, Freshness::AtLeast(revision)).await?;
         Ok(!head.is_empty())
@@ -373,7 +368,7 @@ impl<P: Primitives> Call<'_, P> {
         let label_bytes: usize = request.labels.iter().map(|(name, value)| name.len() + value.len()).sum();
         self.primitives.check_space((template.encoded_len() + label_bytes) * request.locks.len()).await?;
 
-        let mut plan = Plan::new(self.primitives, self.root, request.unix_ms);
+        let mut plan = Plan::new(self.primitives, request.unix_ms);
         *plan.step() = step;
 
         for (spec, lock) in request.locks.iter().zip(&snapshot.locks) {
@@ -384,14 +379,14 @@ impl<P: Primitives> Call<'_, P> {
             }
             // The owner must not be waiting already. Without a record there is no queue to check.
             if lock.stored.exists() {
-                plan.step().require_absent(Keys::new(self.root, &spec.name).place(&request.owner));
+                plan.step().require_absent(Keys::new(&spec.name).place(&request.owner));
             }
             plan.write_grant(&request.owner, spec, template.clone(), &request.labels, ORIGINAL);
         }
 
         let result = self.turns.run(plan.finish(), self.primitives).await;
         Ok(committed_revision(result, request)?.map(|revision| {
-            let grant = |spec| grant_message(self.root, &request.owner, spec, ORIGINAL, Token(revision));
+            let grant = |spec| grant_message(&request.owner, spec, ORIGINAL, Token(revision));
             Acquired::Granted { grants: request.locks.iter().map(grant).collect(), revision }
         }))
     }
@@ -415,10 +410,9 @@ impl<P: Primitives> Call<'_, P> {
         // leave that to them and to the server's reconciler.
         let behind_waiters = record.holders > 0 && self.has_waiters(spec, lock, revision).await?;
         let freshness = Freshness::AtLeast(revision);
-        if !behind_waiters && is_overdue(self.primitives, self.root, &spec.name, record, freshness).await? {
+        if !behind_waiters && is_overdue(self.primitives, &spec.name, record, freshness).await? {
             self.turns.pass();
-            let changed =
-                run_due_transitions(self.primitives, self.root, &spec.name, request.unix_ms).await?;
+            let changed = run_due_transitions(self.primitives, &spec.name, request.unix_ms).await?;
             if changed {
                 return Ok(Attempt::Retry);
             }
@@ -451,7 +445,7 @@ impl<P: Primitives> Call<'_, P> {
         }
 
         // A waiter with the same position may have joined long ago, if this member is behind.
-        let keys = Keys::new(self.root, &spec.name);
+        let keys = Keys::new(&spec.name);
         let position = hexadecimal(snapshot.revision);
         let (_, end) = keys.queue_from(&position);
         step.require_empty(keys.queued(&position, &request.owner), end);
@@ -487,7 +481,7 @@ impl<P: Primitives> Call<'_, P> {
         self.primitives.check_space(queued.encoded_len() * request.locks.len()).await?;
 
         for (spec, lock) in request.locks.iter().zip(&snapshot.locks) {
-            let keys = Keys::new(self.root, &spec.name);
+            let keys = Keys::new(&spec.name);
             let queue_start = &lock.stored.record.line;
             let queue = Queue { keys, start: queue_start, policy: &lock.policy, revision: snapshot.revision };
             queue.require_room(self.primitives, &mut step).await?;
@@ -586,12 +580,7 @@ fn committed_revision(
 }
 
 /// Returns the owner's existing grants, provided that they match the request.
-fn existing_grants(
-    root: &Root,
-    request: &LockRequest,
-    held: &[Grant],
-    revision: i64,
-) -> Result<Acquired, Refusal> {
+fn existing_grants(request: &LockRequest, held: &[Grant], revision: i64) -> Result<Acquired, Refusal> {
     let matches_spec = |(spec, held): (&LockSpec, &Grant)| {
         spec.mode == held.holding.mode && spec.permits == held.holding.permits
     };
@@ -599,7 +588,7 @@ fn existing_grants(
         return Err(identity_conflict(request));
     }
 
-    Ok(Acquired::Granted { grants: grant_messages(root, &request.locks, held), revision })
+    Ok(Acquired::Granted { grants: grant_messages(&request.locks, held), revision })
 }
 
 /// Returns the owner's existing queue position, provided that it matches the request.

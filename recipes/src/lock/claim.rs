@@ -7,7 +7,6 @@ use super::plan::Grant;
 use super::records::QueueEntry;
 use super::{ATTEMPTS_MAX, contention_error};
 use crate::guard;
-use crate::key::Root;
 use crate::numbers::Token;
 use crate::primitives::{Failure, Primitives};
 use crate::reads::{Freshness, ReadResults, Reads, decode};
@@ -36,7 +35,6 @@ pub(super) enum Claim {
 /// Reads the owner's grants or queue position in `locks`. Also returns the read revision.
 pub(super) async fn read_claim<P: Primitives>(
     primitives: &P,
-    root: &Root,
     owner: &Owner,
     locks: &[LockSpec],
     mut freshness: Freshness,
@@ -44,7 +42,7 @@ pub(super) async fn read_claim<P: Primitives>(
     for _ in 0..ATTEMPTS_MAX {
         let mut reads = Reads::default();
         for spec in locks {
-            let keys = Keys::new(root, &spec.name);
+            let keys = Keys::new(&spec.name);
             reads = reads
                 .key(keys.place(owner))
                 .key(keys.holder(owner, ORIGINAL))
@@ -68,8 +66,7 @@ pub(super) async fn read_claim<P: Primitives>(
             (0, None) => return Ok((Claim::Nothing, revision)),
             (count, None) if count == locks.len() => return Ok((Claim::Held(held), revision)),
             (0, Some((name, position))) if positions.len() == locks.len() => {
-                let waiter =
-                    read_queue_place(primitives, root, name, owner, &position.number, revision).await?;
+                let waiter = read_queue_place(primitives, name, owner, &position.number, revision).await?;
                 if let Some(waiter) = waiter {
                     let revision = waiter.revision;
                     return Ok((Claim::Waiting(waiter), revision));
@@ -88,17 +85,16 @@ pub(super) async fn read_claim<P: Primitives>(
 /// later. The entry lists all locks that the waiter requested. Returns `None` if it is gone.
 async fn read_queue_place<P: Primitives>(
     primitives: &P,
-    root: &Root,
     name: &str,
     owner: &Owner,
     number: &str,
     min_revision: i64,
 ) -> Result<Option<QueuePlace>, Failure> {
-    let key = Keys::new(root, name).queued(number, owner);
+    let key = Keys::new(name).queued(number, owner);
     let mut found = Reads::default().key(key).run(primitives, Freshness::AtLeast(min_revision)).await?;
     let Some(kv) = found.take_one() else { return Ok(None) };
 
-    let QueueEntry { number, queued, .. } = QueueEntry::decode(root, &kv)?;
+    let QueueEntry { number, queued, .. } = QueueEntry::decode(&kv)?;
     Ok(Some(QueuePlace { owner: owner.clone(), locks: queued.locks, number, revision: found.revision }))
 }
 
@@ -115,14 +111,8 @@ fn take_grant(owner: &Owner, found: &mut ReadResults) -> Result<Option<Grant>, F
 }
 
 /// Builds the API message for a grant. `upgraded` selects the holder key that the guard refers to.
-pub(super) fn grant_message(
-    root: &Root,
-    owner: &Owner,
-    spec: &LockSpec,
-    upgraded: bool,
-    token: Token,
-) -> LockGrant {
-    let key = Keys::new(root, &spec.name).holder(owner, upgraded);
+pub(super) fn grant_message(owner: &Owner, spec: &LockSpec, upgraded: bool, token: Token) -> LockGrant {
+    let key = Keys::new(&spec.name).holder(owner, upgraded);
     LockGrant {
         name: spec.name.clone(),
         mode: spec.mode,
@@ -134,11 +124,11 @@ pub(super) fn grant_message(
 
 /// Builds the API messages for the grants in `held`. Mode and permits come from the stored grants,
 /// because a conversion may have changed them since the request.
-pub(super) fn grant_messages(root: &Root, locks: &[LockSpec], held: &[Grant]) -> Vec<LockGrant> {
+pub(super) fn grant_messages(locks: &[LockSpec], held: &[Grant]) -> Vec<LockGrant> {
     debug_assert_eq!(held.len(), locks.len());
     let grant = |(spec, held): (&LockSpec, &Grant)| {
         let spec = LockSpec { mode: held.holding.mode, permits: held.holding.permits, ..spec.clone() };
-        grant_message(root, &held.owner, &spec, held.upgraded, held.token)
+        grant_message(&held.owner, &spec, held.upgraded, held.token)
     };
     locks.iter().zip(held).map(grant).collect()
 }
@@ -146,10 +136,9 @@ pub(super) fn grant_messages(root: &Root, locks: &[LockSpec], held: &[Grant]) ->
 /// Returns the waiter's entry in the queue of its first lock, or `None` if it has left.
 pub(super) async fn queue_entry<P: Primitives>(
     primitives: &P,
-    root: &Root,
     waiter: &QueuePlace,
 ) -> Result<Option<QueueEntry>, Failure> {
-    let key = Keys::new(root, &waiter.locks[0].name).queued(&waiter.number, &waiter.owner);
+    let key = Keys::new(&waiter.locks[0].name).queued(&waiter.number, &waiter.owner);
     let mut found = Reads::default().key(key).run(primitives, Freshness::AtLeast(waiter.revision)).await?;
-    found.take_one().map(|kv| QueueEntry::decode(root, &kv)).transpose()
+    found.take_one().map(|kv| QueueEntry::decode(&kv)).transpose()
 }

@@ -11,7 +11,6 @@ use super::records::StoredRecord;
 use super::{ATTEMPTS_MAX, contention_error, reconcile};
 use crate::attempt::Attempt;
 use crate::check;
-use crate::key::Root;
 use crate::numbers::Token;
 use crate::primitives::{Failure, Primitives};
 use crate::reads::Freshness;
@@ -32,7 +31,6 @@ pub enum Converted {
 /// Safe to repeat.
 pub async fn convert<P: Primitives>(
     primitives: &P,
-    root: &Root,
     name: &str,
     token: Token,
     mode: LockMode,
@@ -45,7 +43,7 @@ pub async fn convert<P: Primitives>(
         return Err(Refusal::new(Reason::WrongMode, text).into());
     }
 
-    let conversion = Conversion { primitives, root, name, token, mode, owner, unix_ms };
+    let conversion = Conversion { primitives, name, token, mode, owner, unix_ms };
     for attempt in 0..ATTEMPTS_MAX {
         // The first attempt avoids a linearizable read. Its transaction detects a stale state.
         let freshness = if attempt == 0 { Freshness::Serializable } else { Freshness::Linearizable };
@@ -59,7 +57,6 @@ pub async fn convert<P: Primitives>(
 /// The arguments of one call to [`convert`].
 struct Conversion<'a, P> {
     primitives: &'a P,
-    root: &'a Root,
     name: &'a str,
     token: Token,
     mode: LockMode,
@@ -70,8 +67,8 @@ struct Conversion<'a, P> {
 impl<P: Primitives> Conversion<'_, P> {
     /// Reads the lock and makes one attempt to convert the grant.
     async fn try_convert(&self, freshness: Freshness) -> Result<Attempt<Converted>, Error> {
-        let Conversion { primitives, root, name, token, mode, .. } = *self;
-        let (stored, revision) = StoredRecord::read(primitives, &Keys::new(root, name), freshness).await?;
+        let Conversion { primitives, name, token, mode, .. } = *self;
+        let (stored, revision) = StoredRecord::read(primitives, &Keys::new(name), freshness).await?;
         let held = self.find_grant(&stored, Freshness::AtLeast(revision)).await?;
 
         // A response that no transaction verifies must be based on a linearizable read.
@@ -118,7 +115,7 @@ impl<P: Primitives> Conversion<'_, P> {
             Err(failure) => return Err(failure),
         };
         if needs_reconcile {
-            reconcile(self.primitives, self.root, self.name, self.unix_ms).await?;
+            reconcile(self.primitives, self.name, self.unix_ms).await?;
         }
 
         held.holding.set_mode(self.mode);
@@ -133,7 +130,7 @@ impl<P: Primitives> Conversion<'_, P> {
     fn describe_grant(&self, held: &Grant) -> LockGrant {
         let spec =
             LockSpec { name: self.name.to_owned(), mode: held.holding.mode().into(), ..LockSpec::default() };
-        grant_message(self.root, &held.owner, &spec, held.upgraded, held.token)
+        grant_message(&held.owner, &spec, held.upgraded, held.token)
     }
 
     /// Finds the grant that has the requested token, or that had it before an upgrade.
@@ -142,11 +139,11 @@ impl<P: Primitives> Conversion<'_, P> {
         stored: &StoredRecord,
         freshness: Freshness,
     ) -> Result<Option<Grant>, Failure> {
-        let Conversion { primitives, root, name, token, .. } = *self;
+        let Conversion { primitives, name, token, .. } = *self;
         let exclusive = stored.record.exclusive.as_ref().map(Owner::from);
         let owner = self.owner.or(exclusive.as_ref());
 
-        let exact_match = find_by_token(primitives, root, name, token, owner, freshness).await?;
+        let exact_match = find_by_token(primitives, name, token, owner, freshness).await?;
         if exact_match.is_some() || exclusive.is_none() {
             return Ok(exact_match);
         }
@@ -154,7 +151,7 @@ impl<P: Primitives> Conversion<'_, P> {
         // The lock is held exclusively, so this may be a retried upgrade, which passes the token
         // from before the upgrade. A grant that was never upgraded stores 0 in its place.
         let any_token = None;
-        let grants = find(primitives, root, name, any_token, owner, freshness).await?;
+        let grants = find(primitives, name, any_token, owner, freshness).await?;
         Ok(grants.into_iter().rfind(|held| token != Token::NONE && held.holding.converted_from == token.0))
     }
 
@@ -166,10 +163,10 @@ impl<P: Primitives> Conversion<'_, P> {
         held: &Grant,
         freshness: Freshness,
     ) -> Result<(Step, bool), Failure> {
-        let Conversion { primitives, root, name, mode, unix_ms, .. } = *self;
-        let mut plan = Plan::new(primitives, root, unix_ms);
+        let Conversion { primitives, name, mode, unix_ms, .. } = *self;
+        let mut plan = Plan::new(primitives, unix_ms);
         // Compare the holder's value, so that a concurrent release request is not overwritten.
-        plan.step().require_value(Keys::new(root, name).holder(&held.owner, held.upgraded), &held.holding);
+        plan.step().require_value(Keys::new(name).holder(&held.owner, held.upgraded), &held.holding);
         plan.add_lock(name, stored, freshness).await?;
 
         // An upgrade moves the grant to the owner's other holder key, to get a new token.
@@ -184,7 +181,7 @@ impl<P: Primitives> Conversion<'_, P> {
 
         // A downgrade keeps the key, and may admit shared waiters.
         let holding = LockHolding { mode: mode.into(), ..held.holding.clone() };
-        let key = Keys::new(root, name).holder(&held.owner, held.upgraded);
+        let key = Keys::new(name).holder(&held.owner, held.upgraded);
         plan.step().require_created(key.clone(), held.token.revision());
         plan.step().rewrite(key, &holding);
         // Count the holder as shared instead. Neither mode has permits or a capacity.

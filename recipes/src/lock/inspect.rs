@@ -10,7 +10,6 @@ use tenure_proto::tenure::v1::{
 use super::keys::{Keys, ORIGINAL, Owner, Part, UPGRADED, part};
 use super::records::{QueueEntry, StoredRecord, decode_policy};
 use crate::check;
-use crate::key::Root;
 use crate::numbers::{HasSession, HasToken, Token};
 use crate::primitives::{Failure, Primitives};
 use crate::reads::{Freshness, Reads, decode};
@@ -37,16 +36,11 @@ pub struct Inspected {
 }
 
 /// Returns a lock with at most `limit` holders and waiters; 0 selects the default.
-pub async fn inspect<P: Primitives>(
-    primitives: &P,
-    root: &Root,
-    name: &str,
-    limit: i64,
-) -> Result<Inspected, Error> {
+pub async fn inspect<P: Primitives>(primitives: &P, name: &str, limit: i64) -> Result<Inspected, Error> {
     check::name("lock", name)?;
     let limit = if limit <= 0 { DEFAULT_LIMIT } else { limit.min(LIMIT_MAX) };
 
-    let keys = Keys::new(root, name);
+    let keys = Keys::new(name);
     let (stored, revision) = StoredRecord::read(primitives, &keys, Freshness::Linearizable).await?;
     let freshness = Freshness::AtLeast(revision);
 
@@ -56,12 +50,12 @@ pub async fn inspect<P: Primitives>(
     }
     let mut found = reads.run(primitives, freshness).await?;
     let policy = decode_policy(found.take_one().as_ref())?;
-    let waiters = found.take().iter().map(|kv| decode_waiter(root, kv)).collect::<Result<_, _>>()?;
+    let waiters = found.take().iter().map(|kv| decode_waiter(kv)).collect::<Result<_, _>>()?;
 
-    let mut lock = summarize_record(primitives, root, name, &stored.record).await?;
-    let mut holders = read_holders(primitives, root, name, &stored.record, limit, freshness).await?;
+    let mut lock = summarize_record(primitives, name, &stored.record).await?;
+    let mut holders = read_holders(primitives, name, &stored.record, limit, freshness).await?;
     fill_lease_times(primitives, &mut holders).await?;
-    fill_blocking_times(primitives, root, name, stored.record.delay_lease, &mut lock).await?;
+    fill_blocking_times(primitives, name, stored.record.delay_lease, &mut lock).await?;
 
     Ok(Inspected { lock, holders, waiters, policy, revision })
 }
@@ -84,15 +78,13 @@ async fn fill_lease_times<P: Primitives>(primitives: &P, holders: &mut [LockHold
 /// Sets the time for which each revoked holder and the lock delay still block successors.
 async fn fill_blocking_times<P: Primitives>(
     primitives: &P,
-    root: &Root,
     name: &str,
     delay_lease: i64,
     lock: &mut LockSummary,
 ) -> Result<(), Failure> {
     for holder in &mut lock.revoked {
         let owner = Owner::from(&*holder);
-        holder.remaining_s =
-            super::revocation_wait_s(primitives, root, name, holder.token(), Some(&owner)).await?;
+        holder.remaining_s = super::revocation_wait_s(primitives, name, holder.token(), Some(&owner)).await?;
     }
 
     if let Some(delay) = &mut lock.delay {
@@ -103,24 +95,19 @@ async fn fill_blocking_times<P: Primitives>(
 }
 
 /// Returns a summary of the lock's holders and queue from this member's possibly stale state.
-pub async fn summary<P: Primitives>(primitives: &P, root: &Root, name: &str) -> Result<LockSummary, Failure> {
+pub async fn summary<P: Primitives>(primitives: &P, name: &str) -> Result<LockSummary, Failure> {
     let (stored, revision) =
-        StoredRecord::read(primitives, &Keys::new(root, name), Freshness::Serializable).await?;
-    let mut lock = summarize_record(primitives, root, name, &stored.record).await?;
+        StoredRecord::read(primitives, &Keys::new(name), Freshness::Serializable).await?;
+    let mut lock = summarize_record(primitives, name, &stored.record).await?;
     let limit = SUMMARY_HOLDERS_MAX as i64;
     lock.holders =
-        read_holders(primitives, root, name, &stored.record, limit, Freshness::AtLeast(revision)).await?;
+        read_holders(primitives, name, &stored.record, limit, Freshness::AtLeast(revision)).await?;
     Ok(lock)
 }
 
 /// Returns the number of waiters ahead of the queue position `number`.
-pub async fn ahead<P: Primitives>(
-    primitives: &P,
-    root: &Root,
-    name: &str,
-    number: &str,
-) -> Result<i64, Failure> {
-    let keys = Keys::new(root, name);
+pub async fn ahead<P: Primitives>(primitives: &P, name: &str, number: &str) -> Result<i64, Failure> {
+    let keys = Keys::new(name);
     let (stored, _) = StoredRecord::read(primitives, &keys, Freshness::Serializable).await?;
     let queue_start = &stored.record.line;
     count_keys(primitives, keys.queue_at(queue_start), keys.queue_at(number)).await
@@ -129,19 +116,18 @@ pub async fn ahead<P: Primitives>(
 /// Builds a summary with the waiter count and the revoked holders, but no current holders.
 async fn summarize_record<P: Primitives>(
     primitives: &P,
-    root: &Root,
     name: &str,
     record: &LockRecord,
 ) -> Result<LockSummary, Failure> {
     let mut lock = base_summary(name, record);
     let queue_start = &record.line;
     if !queue_start.is_empty() {
-        let (from, to) = Keys::new(root, name).queue_from(queue_start);
+        let (from, to) = Keys::new(name).queue_from(queue_start);
         lock.waiter_count = count_keys(primitives, from, to).await?;
     }
 
     if record.revocations > 0 {
-        let reads = Reads::default().range(Keys::new(root, name).all_revoked(), SUMMARY_HOLDERS_MAX as i64);
+        let reads = Reads::default().range(Keys::new(name).all_revoked(), SUMMARY_HOLDERS_MAX as i64);
         let barriers = reads.run(primitives, Freshness::Serializable).await?.take();
         lock.revoked = barriers.iter().map(decode).collect::<Result<_, _>>()?;
     }
@@ -173,13 +159,12 @@ async fn count_keys<P: Primitives>(primitives: &P, from: Vec<u8>, to: Vec<u8>) -
 /// Reads up to `limit` holders and sorts them by token.
 async fn read_holders<P: Primitives>(
     primitives: &P,
-    root: &Root,
     name: &str,
     record: &LockRecord,
     limit: i64,
     freshness: Freshness,
 ) -> Result<Vec<LockHolder>, Failure> {
-    let keys = Keys::new(root, name);
+    let keys = Keys::new(name);
     // The record names an exclusive holder. Other holders are found by listing their keys.
     let reads = match &record.exclusive {
         Some(id) => {
@@ -192,15 +177,15 @@ async fn read_holders<P: Primitives>(
 
     let found = reads.run(primitives, freshness).await?;
     let kvs = found.into_kvs().take(limit as usize);
-    let mut holders = kvs.map(|kv| decode_holder(root, &kv)).collect::<Result<Vec<_>, _>>()?;
+    let mut holders = kvs.map(|kv| decode_holder(&kv)).collect::<Result<Vec<_>, _>>()?;
     holders.sort_by_key(|holder| holder.token());
     Ok(holders)
 }
 
 /// Decodes a holder key.
-pub(super) fn decode_holder(root: &Root, kv: &KeyValue) -> Result<LockHolder, Failure> {
+pub(super) fn decode_holder(kv: &KeyValue) -> Result<LockHolder, Failure> {
     let holding: LockHolding = decode(kv)?;
-    let owner = match part(root, &kv.key) {
+    let owner = match part(&kv.key) {
         Some((_, Part::Holder { owner, .. })) => owner,
         _ => Owner::default(),
     };
@@ -223,8 +208,8 @@ pub(super) fn describe_holder(owner: Owner, token: Token, holding: LockHolding) 
     }
 }
 
-fn decode_waiter(root: &Root, kv: &KeyValue) -> Result<LockWaiter, Failure> {
-    let QueueEntry { owner, queued, .. } = QueueEntry::decode(root, kv)?;
+fn decode_waiter(kv: &KeyValue) -> Result<LockWaiter, Failure> {
+    let QueueEntry { owner, queued, .. } = QueueEntry::decode(kv)?;
     let LockQueued { locks, labels, since_unix_ms, .. } = queued;
     Ok(LockWaiter { session_id: owner.session.0, owner_id: owner.id, locks, labels, since_unix_ms })
 }

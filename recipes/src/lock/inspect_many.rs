@@ -12,7 +12,7 @@ use tenure_proto::tenure::v1::{LockHolder, LockRecord, LockSummary};
 
 use super::inspect::{SUMMARY_HOLDERS_MAX, base_summary, decode_holder, summary};
 use super::keys::{KIND, Owner, Part, part};
-use crate::key::Root;
+use crate::key::ROOT;
 use crate::numbers::Token;
 use crate::pager::Pager;
 use crate::primitives::{Change, Failure, Primitives};
@@ -25,7 +25,7 @@ const DEFAULT_PAGE: i64 = 100;
 /// Number of keys read at once for the initial state.
 const KEYS_PER_READ: i64 = 1_000;
 
-/// State of all locks below a root, or of some of them, built from keys and events. A clone shares
+/// State of all locks, or of some of them, built from keys and events. A clone shares
 /// all that does not change.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Overview {
@@ -47,15 +47,14 @@ pub(crate) struct Lock {
 /// there are more, and the latest revision read.
 pub async fn list<P: Primitives>(
     primitives: &P,
-    root: &Root,
     prefix: &str,
     after: &str,
     limit: i64,
 ) -> Result<(Vec<LockSummary>, bool, i64), Failure> {
     let limit = if limit <= 0 { DEFAULT_PAGE } else { limit.min(PAGE_MAX) } as usize;
-    let (_, end) = root.below(&[KIND]);
-    let start = root.key(&[KIND, prefix]);
-    let end_of_lock = |name: &str| root.below(&[KIND, name]).1;
+    let (_, end) = ROOT.below(&[KIND]);
+    let start = ROOT.key(&[KIND, prefix]);
+    let end_of_lock = |name: &str| ROOT.below(&[KIND, name]).1;
     let mut from = if after.is_empty() { start } else { start.max(end_of_lock(after)) };
 
     let mut locks = Vec::new();
@@ -70,13 +69,13 @@ pub async fn list<P: Primitives>(
         // A lock's keys have the form `<kind>/<name>/...`.
         let next = found
             .take_one()
-            .and_then(|kv| root.segments(&kv.key))
+            .and_then(|kv| ROOT.segments(&kv.key))
             .and_then(|segments| segments.into_iter().nth(1));
         let Some(name) = next.filter(|name| name.starts_with(prefix)) else {
             return Ok((locks, false, revision));
         };
 
-        let lock = summary(primitives, root, &name).await?;
+        let lock = summary(primitives, &name).await?;
         from = end_of_lock(&name);
         // Skip locks that only have a policy.
         if lock.holder_count == 0 && lock.waiter_count == 0 && lock.delay.is_none() {
@@ -107,15 +106,13 @@ impl Overview {
     /// Builds an overview from all lock keys in the range. Also returns the read revision.
     pub async fn begin<P: Primitives>(
         primitives: &P,
-        root: &Root,
         range: (Vec<u8>, Vec<u8>),
     ) -> Result<(Overview, i64), Failure> {
-        Overview::load(primitives, root, range, Freshness::Linearizable).await
+        Overview::load(primitives, range, Freshness::Linearizable).await
     }
 
     pub(super) async fn load<P: Primitives>(
         primitives: &P,
-        root: &Root,
         range: (Vec<u8>, Vec<u8>),
         freshness: Freshness,
     ) -> Result<(Overview, i64), Failure> {
@@ -124,19 +121,19 @@ impl Overview {
         let mut pager =
             Pager::new(RangeRequest { limit: KEYS_PER_READ, serializable, ..range_request(range) });
         while let Some(page) = pager.next(primitives).await? {
-            page.iter().try_for_each(|kv| overview.put(root, kv).map(drop))?;
+            page.iter().try_for_each(|kv| overview.put(kv).map(drop))?;
         }
         Ok((overview, pager.revision()))
     }
 
     /// Applies the changes of one revision and returns the names of the changed locks.
-    pub fn follow(&mut self, root: &Root, change: &Change) -> Result<BTreeSet<String>, Failure> {
+    pub fn follow(&mut self, change: &Change) -> Result<BTreeSet<String>, Failure> {
         let mut names = BTreeSet::new();
         for event in &change.events {
             let Some(kv) = &event.kv else { continue };
             let changed_lock = match event.r#type() {
-                EventType::Put => self.put(root, kv)?,
-                EventType::Delete => self.delete(root, &kv.key),
+                EventType::Put => self.put(kv)?,
+                EventType::Delete => self.delete(&kv.key),
             };
             names.extend(changed_lock);
         }
@@ -154,9 +151,9 @@ impl Overview {
 
     /// Returns the names of the locks whose summaries a change may have altered, given the overview
     /// before it.
-    pub(super) fn affected(&self, root: &Root, change: &Change) -> BTreeSet<String> {
+    pub(super) fn affected(&self, change: &Change) -> BTreeSet<String> {
         let names = change.events.iter().filter_map(|event| {
-            let (name, part) = part(root, &event.kv.as_ref()?.key)?;
+            let (name, part) = part(&event.kv.as_ref()?.key)?;
             let is_known = event.r#type() == EventType::Put || self.locks.contains_key(&name);
             (is_known && affects_summary(&part)).then_some(name)
         });
@@ -175,8 +172,8 @@ impl Overview {
     }
 
     /// Applies a written key. Returns the lock's name if the key is part of its summary.
-    fn put(&mut self, root: &Root, kv: &KeyValue) -> Result<Option<String>, Failure> {
-        let Some((name, part)) = part(root, &kv.key) else { return Ok(None) };
+    fn put(&mut self, kv: &KeyValue) -> Result<Option<String>, Failure> {
+        let Some((name, part)) = part(&kv.key) else { return Ok(None) };
         if !affects_summary(&part) {
             return Ok(None);
         }
@@ -188,7 +185,7 @@ impl Overview {
                 lock.revoked.insert_mut(owner, decode(kv)?);
             }
             Part::Holder { owner, upgraded } => {
-                lock.holders.insert_mut((Token::of(kv), owner.clone(), upgraded), decode_holder(root, kv)?);
+                lock.holders.insert_mut((Token::of(kv), owner.clone(), upgraded), decode_holder(kv)?);
                 lock.tokens.insert_mut((owner, upgraded), Token::of(kv));
             }
             Part::Queued { .. } => {
@@ -201,8 +198,8 @@ impl Overview {
     }
 
     /// Applies a deleted key. Returns the lock's name if the key was part of its summary.
-    fn delete(&mut self, root: &Root, key: &[u8]) -> Option<String> {
-        let (name, part) = part(root, key)?;
+    fn delete(&mut self, key: &[u8]) -> Option<String> {
+        let (name, part) = part(key)?;
         let lock = self.locks.get_mut(&name)?;
 
         match part {

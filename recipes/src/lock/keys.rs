@@ -4,7 +4,7 @@ pub use crate::key::hexadecimal;
 
 use tenure_proto::tenure::v1::{LockHolder, LockHolderId};
 
-use crate::key::Root;
+use crate::key::ROOT;
 use crate::numbers::{HasSession, SessionId};
 
 /// Identity of an acquisition: a session, and an id that the client chose within it.
@@ -42,7 +42,6 @@ impl From<&LockHolder> for Owner {
 /// Builds the keys of one lock.
 #[derive(Clone, Copy)]
 pub struct Keys<'a> {
-    root: &'a Root,
     name: &'a str,
 }
 
@@ -69,8 +68,8 @@ pub const ORIGINAL: bool = false;
 pub(crate) const UPGRADED: bool = true;
 
 impl<'a> Keys<'a> {
-    pub fn new(root: &'a Root, name: &'a str) -> Keys<'a> {
-        Keys { root, name }
+    pub fn new(name: &'a str) -> Keys<'a> {
+        Keys { name }
     }
 
     pub(super) fn name(&self) -> &'a str {
@@ -78,20 +77,20 @@ impl<'a> Keys<'a> {
     }
 
     pub fn state(&self) -> Vec<u8> {
-        self.root.key(&[KIND, self.name, "state"])
+        ROOT.key(&[KIND, self.name, "state"])
     }
 
     pub fn delay(&self) -> Vec<u8> {
-        self.root.key(&[KIND, self.name, "delay"])
+        ROOT.key(&[KIND, self.name, "delay"])
     }
 
     pub fn policy(&self) -> Vec<u8> {
-        self.root.key(&[KIND, self.name, "policy"])
+        ROOT.key(&[KIND, self.name, "policy"])
     }
 
     /// Returns the key whose version counts the waiters that have joined under the current policy.
     pub fn joins(&self) -> Vec<u8> {
-        self.root.key(&[KIND, self.name, "joins"])
+        ROOT.key(&[KIND, self.name, "joins"])
     }
 
     /// Returns the key of a grant. The key's creation revision is the fencing token.
@@ -124,41 +123,41 @@ impl<'a> Keys<'a> {
     }
 
     pub fn all_revoked(&self) -> (Vec<u8>, Vec<u8>) {
-        self.root.below(&[KIND, self.name, "revoked"])
+        ROOT.below(&[KIND, self.name, "revoked"])
     }
 
     pub fn queued(&self, number: &str, owner: &Owner) -> Vec<u8> {
-        self.root.key(&[KIND, self.name, "queue", number, owner.session.segment().as_str(), &owner.id])
+        ROOT.key(&[KIND, self.name, "queue", number, owner.session.segment().as_str(), &owner.id])
     }
 
     /// Returns the key prefix of the waiters at queue position `number`.
     pub fn queue_at(&self, number: &str) -> Vec<u8> {
-        self.root.key(&[KIND, self.name, "queue", number])
+        ROOT.key(&[KIND, self.name, "queue", number])
     }
 
     /// Returns the key range of the queue from this number on.
     pub fn queue_from(&self, number: &str) -> (Vec<u8>, Vec<u8>) {
-        let (_, end) = self.root.below(&[KIND, self.name, "queue"]);
+        let (_, end) = ROOT.below(&[KIND, self.name, "queue"]);
         (self.queue_at(number), end)
     }
 
     pub fn holders(&self, upgraded: bool) -> (Vec<u8>, Vec<u8>) {
-        self.root.below(&[KIND, self.name, if upgraded { "upgraded" } else { "holder" }])
+        ROOT.below(&[KIND, self.name, if upgraded { "upgraded" } else { "holder" }])
     }
 
     pub fn marks(&self) -> (Vec<u8>, Vec<u8>) {
-        self.root.below(&[KIND, self.name, "mark"])
+        ROOT.below(&[KIND, self.name, "mark"])
     }
 
     fn owner_key(&self, kind: &str, owner: &Owner) -> Vec<u8> {
-        self.root.key(&[KIND, self.name, kind, owner.session.segment().as_str(), &owner.id])
+        ROOT.key(&[KIND, self.name, kind, owner.session.segment().as_str(), &owner.id])
     }
 }
 
 /// Parses a key into the lock's name and the key's role; `None` if it is not a lock key, and for
 /// [`Keys::joins`], which describes no state of the lock.
-pub fn part(root: &Root, key: &[u8]) -> Option<(String, Part)> {
-    let segments = root.segments(key)?;
+pub fn part(key: &[u8]) -> Option<(String, Part)> {
+    let segments = ROOT.segments(key)?;
     let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
     let [KIND, name, ref role @ ..] = segments[..] else { return None };
     Some((name.to_owned(), Part::parse(role)?))
@@ -197,8 +196,7 @@ mod tests {
 
     #[test]
     fn keys_parse_back_to_their_roles() {
-        let root = Root::server();
-        let keys = Keys::new(&root, "jobs/nightly");
+        let keys = Keys::new("jobs/nightly");
         let owner = Owner { session: SessionId(-7), id: "a/b%".into() };
         let number = hexadecimal(812);
         let queued = Part::Queued { number: number.clone(), owner: owner.clone() };
@@ -215,17 +213,16 @@ mod tests {
             (keys.revoked(&owner), Part::Revoked(owner.clone())),
             (keys.queued(&number, &owner), queued),
         ] {
-            assert_eq!(part(&root, &key), Some(("jobs/nightly".to_owned(), expected)));
+            assert_eq!(part(&key), Some(("jobs/nightly".to_owned(), expected)));
         }
 
-        assert_eq!(part(&root, b"/_tenure/lock/a/queue/1"), None);
-        assert_eq!(part(&root, b"/_tenure/election/a/state"), None);
+        assert_eq!(part(b"/_tenure/lock/a/queue/1"), None);
+        assert_eq!(part(b"/_tenure/election/a/state"), None);
     }
 
     #[test]
     fn queue_keys_sort_by_number() {
-        let root = Root::server();
-        let keys = Keys::new(&root, "a");
+        let keys = Keys::new("a");
         let owner = Owner { session: SessionId(1), id: "x".into() };
         let key = |number: i64| keys.queued(&hexadecimal(number), &owner);
         let (from, to) = keys.queue_from(&hexadecimal(16));

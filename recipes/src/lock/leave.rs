@@ -12,7 +12,6 @@ use super::records::{QueueEntry, StoredRecord};
 use super::wait::Waited;
 use super::{ATTEMPTS_MAX, contention_error, reconcile, reconcile_after};
 use crate::check;
-use crate::key::Root;
 use crate::numbers::{HasToken, Token};
 use crate::primitives::{Failure, Primitives};
 use crate::reads::{Freshness, Reads, decode};
@@ -25,14 +24,13 @@ use crate::turns::Turns;
 /// had already ended. `owner` must match the holder, and saves a search if it is complete.
 pub async fn release<P: Primitives>(
     primitives: &P,
-    root: &Root,
     name: &str,
     token: Token,
     owner: Option<&Owner>,
     unix_ms: i64,
 ) -> Result<Option<i64>, Error> {
     let untracked_id = 0;
-    release_tracked(primitives, root, name, token, owner, untracked_id, unix_ms).await
+    release_tracked(primitives, name, token, owner, untracked_id, unix_ms).await
 }
 
 /// Releases the grant with `token`. Returns the revision, or `None` if the grant had already ended.
@@ -41,7 +39,6 @@ pub async fn release<P: Primitives>(
 /// and the holder's session is notified.
 pub async fn release_tracked<P: Primitives>(
     primitives: &P,
-    root: &Root,
     name: &str,
     token: Token,
     owner: Option<&Owner>,
@@ -49,14 +46,13 @@ pub async fn release_tracked<P: Primitives>(
     unix_ms: i64,
 ) -> Result<Option<i64>, Error> {
     check::name("lock", name)?;
-    Call { primitives, root, name, token, owner, acquisition_id, unix_ms }.run().await
+    Call { primitives, name, token, owner, acquisition_id, unix_ms }.run().await
 }
 
 /// Releases the owner's grants of the named locks and removes the owner from their queues. Returns
 /// whether the owner held or waited for any of the locks.
 pub async fn leave<P: Primitives>(
     primitives: &P,
-    root: &Root,
     names: &[String],
     owner: &Owner,
     unix_ms: i64,
@@ -66,7 +62,7 @@ pub async fn leave<P: Primitives>(
 
     let mut existed = false;
     for name in names {
-        existed |= leave_one(primitives, root, name, owner, unix_ms).await?;
+        existed |= leave_one(primitives, name, owner, unix_ms).await?;
     }
     Ok(existed)
 }
@@ -74,7 +70,6 @@ pub async fn leave<P: Primitives>(
 /// Ends the owner's grant of one lock, or its wait. Returns whether there was either.
 async fn leave_one<P: Primitives>(
     primitives: &P,
-    root: &Root,
     name: &str,
     owner: &Owner,
     unix_ms: i64,
@@ -83,18 +78,18 @@ async fn leave_one<P: Primitives>(
 
     // Repeat until nothing is left, because a waiter can be granted the lock while it leaves.
     for attempt in 0..ATTEMPTS_MAX {
-        let (claim, _) = read_claim(primitives, root, owner, &spec, Freshness::Linearizable).await?;
+        let (claim, _) = read_claim(primitives, owner, &spec, Freshness::Linearizable).await?;
         match claim {
             // Any earlier attempt found a grant or a waiter, or it would have returned here.
             Claim::Nothing | Claim::Mixed => return Ok(attempt > 0),
             Claim::Held(held) => {
                 let token = held.first().map_or(Token::NONE, |held| held.token);
-                release(primitives, root, name, token, Some(owner), unix_ms).await?;
+                release(primitives, name, token, Some(owner), unix_ms).await?;
             }
             Claim::Waiting(waiter) => {
-                let is_announced = announce_leaving(primitives, root, &waiter).await?;
+                let is_announced = announce_leaving(primitives, &waiter).await?;
                 if is_announced {
-                    dequeue_and_reconcile(primitives, root, &waiter, attempt, unix_ms).await?;
+                    dequeue_and_reconcile(primitives, &waiter, attempt, unix_ms).await?;
                 }
             }
         }
@@ -104,12 +99,8 @@ async fn leave_one<P: Primitives>(
 
 /// Marks the waiter as leaving, so that its pending calls do not rejoin the queue as they do after
 /// [`abandon`]. Returns false if the waiter must be read again.
-async fn announce_leaving<P: Primitives>(
-    primitives: &P,
-    root: &Root,
-    waiter: &QueuePlace,
-) -> Result<bool, Failure> {
-    let Some(entry) = queue_entry(primitives, root, waiter).await? else { return Ok(false) };
+async fn announce_leaving<P: Primitives>(primitives: &P, waiter: &QueuePlace) -> Result<bool, Failure> {
+    let Some(entry) = queue_entry(primitives, waiter).await? else { return Ok(false) };
     if entry.queued.leaving {
         return Ok(true);
     }
@@ -124,20 +115,19 @@ async fn announce_leaving<P: Primitives>(
 /// keeps and returns the grant, because the client may reconnect.
 pub async fn abandon<P: Primitives>(
     primitives: &P,
-    root: &Root,
     waiter: &QueuePlace,
     unix_ms: i64,
 ) -> Result<Waited, Failure> {
     for attempt in 0..ATTEMPTS_MAX {
         let (claim, revision) =
-            read_claim(primitives, root, &waiter.owner, &waiter.locks, Freshness::Linearizable).await?;
+            read_claim(primitives, &waiter.owner, &waiter.locks, Freshness::Linearizable).await?;
         match claim {
             Claim::Waiting(current) if current.number == waiter.number => {
                 // The next read shows whether the removal or a grant came first.
-                dequeue_and_reconcile(primitives, root, &current, attempt, unix_ms).await?;
+                dequeue_and_reconcile(primitives, &current, attempt, unix_ms).await?;
             }
             Claim::Held(held) => {
-                return Ok(Waited::Granted { grants: grant_messages(root, &waiter.locks, &held), revision });
+                return Ok(Waited::Granted { grants: grant_messages(&waiter.locks, &held), revision });
             }
             Claim::Nothing | Claim::Waiting(_) | Claim::Mixed => return Ok(Waited::Gone { revision }),
         }
@@ -148,7 +138,6 @@ pub async fn abandon<P: Primitives>(
 /// One call to release a grant.
 struct Call<'a, P> {
     primitives: &'a P,
-    root: &'a Root,
     name: &'a str,
     token: Token,
     owner: Option<&'a Owner>,
@@ -191,7 +180,7 @@ impl<P: Primitives> Call<'_, P> {
                 Ok(TxnOutcome::Committed(revision)) => {
                     if needs_reconcile {
                         // Boxed, to keep the future of every other release small.
-                        Box::pin(reconcile(self.primitives, self.root, self.name, self.unix_ms)).await?;
+                        Box::pin(reconcile(self.primitives, self.name, self.unix_ms)).await?;
                     }
                     return Ok(Some(revision));
                 }
@@ -208,15 +197,15 @@ impl<P: Primitives> Call<'_, P> {
 
     /// Acknowledges the revocation of the grant, if it has no acquisition id.
     async fn acknowledge(&self) -> Result<(), Failure> {
-        let Call { primitives, root, name, token, owner, unix_ms, .. } = *self;
+        let Call { primitives, name, token, owner, unix_ms, .. } = *self;
         let barrier = find_barrier(primitives, &self.keys(), token, owner).await?;
         let holder: Option<LockHolder> = barrier.as_ref().map(decode).transpose()?;
         let holder = holder.as_ref().map(Owner::from);
 
         // With `skip_delay`, there is no barrier, and only the caller can name the owner.
         let Some(owner) = holder.as_ref().or(owner) else { return Ok(()) };
-        if revocation::acknowledge(primitives, root, owner.session, name, Some(&owner.id), token).await? {
-            reconcile_after(primitives, root, name, &[self.keys().revoked(owner)], unix_ms).await?;
+        if revocation::acknowledge(primitives, owner.session, name, Some(&owner.id), token).await? {
+            reconcile_after(primitives, name, &[self.keys().revoked(owner)], unix_ms).await?;
         }
         Ok(())
     }
@@ -229,12 +218,12 @@ impl<P: Primitives> Call<'_, P> {
         held: &Grant,
         freshness: Freshness,
     ) -> Result<(Step, bool), Failure> {
-        let mut plan = Plan::new(self.primitives, self.root, self.unix_ms);
+        let mut plan = Plan::new(self.primitives, self.unix_ms);
         plan.add_lock(self.name, stored, freshness).await?;
         plan.release(self.name, held);
         // A tracked holder must learn of a release that it did not request itself.
         if held.holding.acquisition_id != 0 && held.holding.acquisition_id != self.acquisition_id {
-            tracking::notify(plan.step(), self.root, held.owner.session);
+            tracking::notify(plan.step(), held.owner.session);
         }
 
         plan.promote(self.name).await?;
@@ -251,8 +240,7 @@ impl<P: Primitives> Call<'_, P> {
         freshness: Freshness,
     ) -> Result<Option<Grant>, Failure> {
         let Some(id) = &stored.record.exclusive else {
-            return find_by_token(self.primitives, self.root, self.name, self.token, self.owner, freshness)
-                .await;
+            return find_by_token(self.primitives, self.name, self.token, self.owner, freshness).await;
         };
         let owner = Owner::from(id);
         if self.owner.is_some_and(|requested| !requested.matches(&owner)) {
@@ -279,7 +267,7 @@ impl<P: Primitives> Call<'_, P> {
     }
 
     fn keys(&self) -> Keys<'_> {
-        Keys::new(self.root, self.name)
+        Keys::new(self.name)
     }
 }
 
@@ -287,13 +275,12 @@ impl<P: Primitives> Call<'_, P> {
 /// to 0.3.0 give equal tokens to the waiters that they admit together.
 pub(super) async fn find_by_token<P: Primitives>(
     primitives: &P,
-    root: &Root,
     name: &str,
     token: Token,
     owner: Option<&Owner>,
     freshness: Freshness,
 ) -> Result<Option<Grant>, Failure> {
-    let mut found = find(primitives, root, name, Some(token), owner, freshness).await?;
+    let mut found = find(primitives, name, Some(token), owner, freshness).await?;
     if found.len() > 1 {
         let text = format!(
             "{} holders of lock {name:?} have token {token}; specify the session and owner id",
@@ -308,7 +295,6 @@ pub(super) async fn find_by_token<P: Primitives>(
 /// that match it.
 pub(super) async fn find<P: Primitives>(
     primitives: &P,
-    root: &Root,
     name: &str,
     token: Option<Token>,
     owner: Option<&Owner>,
@@ -322,7 +308,7 @@ pub(super) async fn find<P: Primitives>(
         ..RangeRequest::default()
     };
 
-    let keys = Keys::new(root, name);
+    let keys = Keys::new(name);
     let mut reads = Reads::default();
     for upgraded in [ORIGINAL, UPGRADED] {
         reads = match owner.filter(|owner| owner.is_complete()) {
@@ -334,7 +320,7 @@ pub(super) async fn find<P: Primitives>(
 
     let mut holders = Vec::new();
     for kv in found.into_kvs() {
-        if let Some((_, Part::Holder { owner: holder, upgraded })) = part(root, &kv.key)
+        if let Some((_, Part::Holder { owner: holder, upgraded })) = part(&kv.key)
             && owner.is_none_or(|owner| owner.matches(&holder))
         {
             let held = Grant { owner: holder, upgraded, token: Token::of(&kv), holding: decode(&kv)? };
@@ -350,14 +336,13 @@ pub(super) async fn find<P: Primitives>(
 /// conflict is not reported, so callers must read the state again.
 async fn dequeue_and_reconcile<P: Primitives>(
     primitives: &P,
-    root: &Root,
     waiter: &QueuePlace,
     attempt: usize,
     unix_ms: i64,
 ) -> Result<(), Failure> {
-    if remove_waiter(primitives, root, waiter, attempt, unix_ms).await? {
+    if remove_waiter(primitives, waiter, attempt, unix_ms).await? {
         for spec in &waiter.locks {
-            reconcile(primitives, root, &spec.name, unix_ms).await?;
+            reconcile(primitives, &spec.name, unix_ms).await?;
         }
     }
     Ok(())
@@ -367,7 +352,6 @@ async fn dequeue_and_reconcile<P: Primitives>(
 /// the transaction conflicts, or the response is lost. `attempt` counts the caller's retries.
 pub(super) async fn remove_waiter<P: Primitives>(
     primitives: &P,
-    root: &Root,
     waiter: &QueuePlace,
     attempt: usize,
     unix_ms: i64,
@@ -377,17 +361,17 @@ pub(super) async fn remove_waiter<P: Primitives>(
     const STRICT_ATTEMPTS: usize = 8;
 
     let freshness = Freshness::AtLeast(waiter.revision);
-    let mut plan = Plan::new(primitives, root, unix_ms);
+    let mut plan = Plan::new(primitives, unix_ms);
     let mut locks_to_promote = Vec::new();
     for spec in &waiter.locks {
         plan.load(&spec.name, freshness).await?;
     }
 
     for spec in &waiter.locks {
-        let key = Keys::new(root, &spec.name).queued(&waiter.number, &waiter.owner);
+        let key = Keys::new(&spec.name).queued(&waiter.number, &waiter.owner);
         let mut found = Reads::default().key(key).run(primitives, freshness).await?;
         let Some(kv) = found.take_one() else { return Ok(false) };
-        plan.leave(&spec.name, &QueueEntry::decode(root, &kv)?);
+        plan.leave(&spec.name, &QueueEntry::decode(&kv)?);
 
         // Only the departure of a queue's head can make a grant due.
         match plan.head(&spec.name) {

@@ -12,7 +12,6 @@ use tenure_proto::tenure::v1::{LockMark, LockMode, LockRecord};
 
 use super::keys::{Keys, ORIGINAL, Owner, Part, UPGRADED, part};
 use super::reconcile::is_overdue;
-use crate::key::Root;
 use crate::primitives::{Failure, Primitives};
 use crate::reads::{Freshness, Reads, decode};
 
@@ -35,8 +34,8 @@ pub(super) struct Suspects(BTreeSet<Owner>);
 
 impl Suspects {
     /// Suspects the owners of the holder keys and barriers among `keys`.
-    pub fn from_keys(root: &Root, keys: &[impl AsRef<[u8]>]) -> Suspects {
-        Suspects(keys.iter().filter_map(|key| holding_owner(root, key.as_ref())).collect())
+    pub fn from_keys(keys: &[impl AsRef<[u8]>]) -> Suspects {
+        Suspects(keys.iter().filter_map(|key| holding_owner(key.as_ref())).collect())
     }
 
     /// Drops the holders that a transaction has removed from the lock.
@@ -51,7 +50,6 @@ impl Suspects {
     pub async fn find_lost<P: Primitives>(
         &mut self,
         primitives: &P,
-        root: &Root,
         name: &str,
         record: &LockRecord,
         freshness: Freshness,
@@ -61,7 +59,7 @@ impl Suspects {
         }
 
         if let Some(id) = &record.exclusive {
-            if !is_overdue(primitives, root, name, record, freshness).await? {
+            if !is_overdue(primitives, name, record, freshness).await? {
                 return Ok(Vec::new());
             }
             let owner = Owner::from(id);
@@ -69,9 +67,9 @@ impl Suspects {
             return Ok(vec![LostHolder { owner, mark, mode: LockMode::Exclusive }]);
         }
 
-        let keys = Keys::new(root, name);
+        let keys = Keys::new(name);
         if record.holders > FEW_HOLDERS
-            && let Some(lost) = self.check(primitives, root, &keys, record.mode(), freshness).await?
+            && let Some(lost) = self.check(primitives, &keys, record.mode(), freshness).await?
         {
             return Ok(lost);
         }
@@ -83,7 +81,7 @@ impl Suspects {
         let reads = if record.revocations > 0 { reads.full_range(keys.all_revoked()) } else { reads };
         let found = reads.run(primitives, freshness).await?;
 
-        let mut lost = lost_among(root, found.into_kvs(), record.mode())?;
+        let mut lost = lost_among(found.into_kvs(), record.mode())?;
         self.0 = lost.iter().map(|holder| holder.owner.clone()).collect();
         lost.truncate(LOST_HOLDERS_PER_TXN);
         Ok(lost)
@@ -94,7 +92,6 @@ impl Suspects {
     async fn check<P: Primitives>(
         &self,
         primitives: &P,
-        root: &Root,
         keys: &Keys<'_>,
         mode: LockMode,
         freshness: Freshness,
@@ -112,21 +109,17 @@ impl Suspects {
 
         let [marks, holders, upgraded, barriers, ..] = found.counts[..] else { return Ok(None) };
         let lost_count = marks.saturating_sub(holders + upgraded + barriers);
-        let lost = lost_among(root, found.into_kvs(), mode)?;
+        let lost = lost_among(found.into_kvs(), mode)?;
         Ok((lost.len() == lost_count.min(LOST_HOLDERS_PER_TXN)).then_some(lost))
     }
 }
 
 /// Returns the owners that have a mark among `kvs`, but neither a holder key nor a barrier. An
 /// owner's mark must precede its other keys.
-fn lost_among(
-    root: &Root,
-    kvs: impl Iterator<Item = KeyValue>,
-    mode: LockMode,
-) -> Result<Vec<LostHolder>, Failure> {
+fn lost_among(kvs: impl Iterator<Item = KeyValue>, mode: LockMode) -> Result<Vec<LostHolder>, Failure> {
     let mut marks: BTreeMap<Owner, LockMark> = BTreeMap::new();
     for kv in kvs {
-        match part(root, &kv.key) {
+        match part(&kv.key) {
             Some((_, Part::Mark(owner))) => marks.insert(owner, decode(&kv)?),
             Some((_, Part::Holder { owner, .. } | Part::Revoked(owner))) => marks.remove(&owner),
             _ => None,
@@ -136,8 +129,8 @@ fn lost_among(
 }
 
 /// Returns the owner of a holder key or a barrier.
-fn holding_owner(root: &Root, key: &[u8]) -> Option<Owner> {
-    match part(root, key)? {
+fn holding_owner(key: &[u8]) -> Option<Owner> {
+    match part(key)? {
         (_, Part::Holder { owner, .. } | Part::Revoked(owner)) => Some(owner),
         _ => None,
     }

@@ -34,7 +34,7 @@ use tenure_proto::tenure::v1::{
 use super::keys::{Keys, ORIGINAL, Owner};
 use super::records::{QueueEntry, StoredRecord, encode_holding, is_only_counted, read_waiters};
 use super::request::{admits, exceeds_capacity};
-use crate::key::{Root, key_after};
+use crate::key::key_after;
 use crate::numbers::Token;
 use crate::planted::{self, Bug};
 use crate::primitives::{Failure, NO_LEASE, Primitives};
@@ -52,7 +52,6 @@ const SIZE_PER_GRANT: usize = 6;
 
 pub struct Plan<'a, P> {
     primitives: &'a P,
-    root: &'a Root,
     /// Ordered by name. There is seldom more than one.
     locks: Vec<(String, PlannedLock)>,
     step: Step,
@@ -99,8 +98,8 @@ impl Grant {
 }
 
 impl<'a, P: Primitives> Plan<'a, P> {
-    pub fn new(primitives: &'a P, root: &'a Root, unix_ms: i64) -> Plan<'a, P> {
-        Plan { primitives, root, locks: Vec::with_capacity(1), step: Step::default(), unix_ms }
+    pub fn new(primitives: &'a P, unix_ms: i64) -> Plan<'a, P> {
+        Plan { primitives, locks: Vec::with_capacity(1), step: Step::default(), unix_ms }
     }
 
     pub fn step(&mut self) -> &mut Step {
@@ -109,8 +108,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
 
     /// Reads a lock and the head of its queue.
     pub async fn load(&mut self, name: &str, freshness: Freshness) -> Result<&mut LockRecord, Failure> {
-        let (stored, revision) =
-            StoredRecord::read(self.primitives, &Keys::new(self.root, name), freshness).await?;
+        let (stored, revision) = StoredRecord::read(self.primitives, &Keys::new(name), freshness).await?;
         self.add_lock(name, stored, Freshness::AtLeast(revision)).await
     }
 
@@ -169,7 +167,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
     /// Deletes a grant's holder key, and so invalidates the guard. Does not update the lock's
     /// record.
     pub fn delete_holder_key(&mut self, name: &str, held: &Grant) {
-        let holder = Bytes::from(Keys::new(self.root, name).holder(&held.owner, held.upgraded));
+        let holder = Bytes::from(Keys::new(name).holder(&held.owner, held.upgraded));
         self.step.require_created(holder.clone(), held.token.revision());
         self.step.delete(holder);
     }
@@ -178,7 +176,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
     /// delete the holder key.
     pub fn remove_holder(&mut self, name: &str, owner: &Owner, mode: LockMode, permits: u32) {
         if mode != LockMode::Exclusive {
-            self.step.delete(Keys::new(self.root, name).mark(owner));
+            self.step.delete(Keys::new(name).mark(owner));
         }
 
         let record = self.record(name);
@@ -213,7 +211,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
         );
         lock.is_granted = true;
 
-        let key = Keys::new(self.root, &spec.name).holder(owner, upgraded);
+        let key = Keys::new(&spec.name).holder(owner, upgraded);
         let holding =
             LockHolding { mode: spec.mode, permits: spec.permits, labels: BTreeMap::new(), ..template };
         self.step.put_bytes(key, encode_holding(&holding, labels), owner.session.lease());
@@ -232,7 +230,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
     ) {
         if holding.mode() != LockMode::Exclusive {
             let mark = LockMark { permits: holding.permits, delay_s: holding.delay_s, upgraded };
-            self.step.put(Keys::new(self.root, name).mark(owner), &mark, NO_LEASE);
+            self.step.put(Keys::new(name).mark(owner), &mark, NO_LEASE);
         }
 
         let record = self.record(name);
@@ -336,7 +334,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
     /// record has changed, writes it, or deletes it if the lock is idle.
     fn finish_lock(&mut self, name: &str, lock: PlannedLock) {
         let PlannedLock { stored, mut record, front, has_more, removed, blocked, .. } = lock;
-        let keys = Keys::new(self.root, name);
+        let keys = Keys::new(name);
         let queue_drained = removed == front.len() && !has_more && !stored.record.line.is_empty();
 
         // Close a drained queue, or a client with a stale read could join it and wait for an
@@ -437,7 +435,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
 
             if !is_available {
                 if is_other_lock {
-                    let key = Keys::new(self.root, &spec.name).state();
+                    let key = Keys::new(&spec.name).state();
                     let mod_revision = self.lock_mut(&spec.name).stored.mod_revision;
                     self.step.require_unchanged(key, mod_revision);
                 }
@@ -473,9 +471,9 @@ impl<'a, P: Primitives> Plan<'a, P> {
     fn delete_waiter_keys(&mut self, name: &str, entry: &QueueEntry) {
         self.step.require_created(entry.key.clone(), entry.create_revision);
         self.step.delete(entry.key.clone());
-        self.step.delete(Keys::new(self.root, name).place(&entry.owner));
+        self.step.delete(Keys::new(name).place(&entry.owner));
         if entry.queued.notify {
-            tracking::notify(&mut self.step, self.root, entry.owner.session);
+            tracking::notify(&mut self.step, entry.owner.session);
         }
     }
 
@@ -531,9 +529,9 @@ impl<'a, P: Primitives> Plan<'a, P> {
         limit: usize,
         freshness: Freshness,
     ) -> Result<(Vec<QueueEntry>, bool), Failure> {
-        let keys = Keys::new(self.root, name);
+        let keys = Keys::new(name);
         let found = read_waiters(self.primitives, &keys, queue_start, limit as i64 + 1, freshness).await?;
-        let entries = found.iter().take(limit).map(|kv| QueueEntry::decode(self.root, kv));
+        let entries = found.iter().take(limit).map(|kv| QueueEntry::decode(kv));
         Ok((entries.collect::<Result<_, _>>()?, found.len() > limit))
     }
 

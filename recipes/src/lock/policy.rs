@@ -9,7 +9,6 @@ use super::reconcile::{evict_oversized, reconcile};
 use super::records::{StoredRecord, decode_policy};
 use super::{ATTEMPTS_MAX, contention_error, request};
 use crate::check;
-use crate::key::Root;
 use crate::primitives::{Failure, NO_LEASE, Primitives};
 use crate::reads::{Freshness, Reads};
 use crate::refusal::{Error, Reason};
@@ -20,14 +19,10 @@ use crate::turns::Turns;
 const UNKNOWN_UNIX_MS: i64 = 0;
 
 /// Returns the policy and the revision of the read. Without a policy, all fields are zero.
-pub async fn policy<P: Primitives>(
-    primitives: &P,
-    root: &Root,
-    name: &str,
-) -> Result<(LockPolicy, i64), Error> {
+pub async fn policy<P: Primitives>(primitives: &P, name: &str) -> Result<(LockPolicy, i64), Error> {
     check::name("lock", name)?;
     let mut found =
-        Reads::default().key(Keys::new(root, name).policy()).run(primitives, Freshness::Linearizable).await?;
+        Reads::default().key(Keys::new(name).policy()).run(primitives, Freshness::Linearizable).await?;
     Ok((decode_policy(found.take_one().as_ref())?, found.revision))
 }
 
@@ -35,7 +30,6 @@ pub async fn policy<P: Primitives>(
 /// applies at once: waiters that now fit are granted, and those that never can are removed.
 pub async fn set_policy<P: Primitives>(
     primitives: &P,
-    root: &Root,
     name: &str,
     policy: &LockPolicy,
 ) -> Result<i64, Error> {
@@ -43,15 +37,15 @@ pub async fn set_policy<P: Primitives>(
     request::policy(policy)?;
 
     let no_policy = LockPolicy::default();
-    if *policy != no_policy && self::policy(primitives, root, name).await?.0 == no_policy {
+    if *policy != no_policy && self::policy(primitives, name).await?.0 == no_policy {
         check::printable(Reason::NameInvalid, "the lock name", name)?;
         primitives.check_space(name.len()).await?;
     }
 
     let mut turns = Turns::default();
     for _ in 0..ATTEMPTS_MAX {
-        let mut plan = Plan::new(primitives, root, UNKNOWN_UNIX_MS);
-        let keys = Keys::new(root, name);
+        let mut plan = Plan::new(primitives, UNKNOWN_UNIX_MS);
+        let keys = Keys::new(name);
         let (stored, revision) = StoredRecord::read(primitives, &keys, Freshness::Linearizable).await?;
 
         // The record of a lock in use has a copy of the capacity that must be updated. Compare even
@@ -71,14 +65,13 @@ pub async fn set_policy<P: Primitives>(
             plan.promote(name).await?;
         }
 
-        write_policy(plan.step(), root, name, policy);
+        write_policy(plan.step(), name, policy);
         let outcome = turns.run(plan.finish(), primitives).await;
         match outcome {
             Ok(TxnOutcome::Committed(revision)) => {
                 if resizes {
-                    evict_oversized(primitives, root, name, request::QUEUE_MAX.into(), UNKNOWN_UNIX_MS)
-                        .await?;
-                    reconcile(primitives, root, name, UNKNOWN_UNIX_MS).await?;
+                    evict_oversized(primitives, name, request::QUEUE_MAX.into(), UNKNOWN_UNIX_MS).await?;
+                    reconcile(primitives, name, UNKNOWN_UNIX_MS).await?;
                 }
                 return Ok(revision);
             }
@@ -90,8 +83,8 @@ pub async fn set_policy<P: Primitives>(
 }
 
 /// Adds the write of the policy to `step`. The default policy is stored by deleting the key.
-fn write_policy(step: &mut Step, root: &Root, name: &str, policy: &LockPolicy) {
-    let keys = Keys::new(root, name);
+fn write_policy(step: &mut Step, name: &str, policy: &LockPolicy) {
+    let keys = Keys::new(name);
     step.delete(keys.joins());
 
     let key = keys.policy();

@@ -10,7 +10,6 @@ use super::claim::{Claim, QueuePlace, grant_messages, read_claim};
 use super::keys::{Keys, Owner};
 use super::plan::Grant;
 use crate::check;
-use crate::key::Root;
 use crate::numbers::{HasToken, Token};
 use crate::primitives::{Changes, Failure, Primitives};
 use crate::reads::{Freshness, Reads, decode};
@@ -29,7 +28,6 @@ pub enum AcquireState {
 
 pub struct AcquireProgress<P: Primitives> {
     primitives: P,
-    root: Root,
     spec: [LockSpec; 1],
     owner: Owner,
     state: State<P>,
@@ -52,22 +50,15 @@ enum State<P: Primitives> {
 }
 
 /// Follows the owner's acquisition of one lock, starting with its current state.
-pub fn follow<P: Primitives>(
-    primitives: &P,
-    root: &Root,
-    name: &str,
-    owner: &Owner,
-) -> Result<AcquireProgress<P>, Error> {
+pub fn follow<P: Primitives>(primitives: &P, name: &str, owner: &Owner) -> Result<AcquireProgress<P>, Error> {
     check::name("lock", name)?;
     owner.check()?;
 
     let spec = [LockSpec { name: name.to_owned(), ..LockSpec::default() }];
     let primitives = primitives.clone();
-    let root = root.clone();
     let owner = owner.clone();
     Ok(AcquireProgress {
         primitives,
-        root,
         spec,
         owner,
         state: State::Unread(Freshness::Linearizable),
@@ -145,14 +136,13 @@ impl<P: Primitives> AcquireProgress<P> {
         freshness: Freshness,
         previous: Option<State<P>>,
     ) -> Result<Option<(AcquireState, i64)>, Failure> {
-        let (claim, revision) =
-            read_claim(&self.primitives, &self.root, &self.owner, &self.spec, freshness).await?;
-        let keys = Keys::new(&self.root, &self.spec[0].name);
+        let (claim, revision) = read_claim(&self.primitives, &self.owner, &self.spec, freshness).await?;
+        let keys = Keys::new(&self.spec[0].name);
 
         let update = match claim {
             Claim::Held(grants) => {
                 // `spec` names one lock, so there is one grant.
-                let grant = grant_messages(&self.root, &self.spec, &grants).remove(0);
+                let grant = grant_messages(&self.spec, &grants).remove(0);
                 let held = grants
                     .into_iter()
                     .next()
@@ -200,7 +190,7 @@ impl<P: Primitives> AcquireProgress<P> {
         };
         let ended_as = |how: End| Ended { how: how.into(), token: token.0, ..Ended::default() };
 
-        let key = Keys::new(&self.root, &self.spec[0].name).broken(&self.owner);
+        let key = Keys::new(&self.spec[0].name).broken(&self.owner);
         let mut found = Reads::default().key(key).run(&self.primitives, freshness).await?;
         if let Some(kv) = found.take_one() {
             let broken: LockBroken = decode(&kv)?;
@@ -212,7 +202,7 @@ impl<P: Primitives> AcquireProgress<P> {
             }
         }
 
-        if let Some(ended) = session::ended(&self.primitives, &self.root, self.owner.session).await? {
+        if let Some(ended) = session::ended(&self.primitives, self.owner.session).await? {
             let closed = ended.how() == ended::How::Closed;
             let end = ended_as(if closed { End::Closed } else { End::Killed });
             return Ok(Ended { reason: ended.reason, by: ended.by, ..end });

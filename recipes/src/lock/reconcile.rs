@@ -12,7 +12,6 @@ use super::plan::Plan;
 use super::records::{QueueEntry, StoredRecord, read_waiters};
 use super::request::exceeds_capacity;
 use super::{ATTEMPTS_MAX, contention_error};
-use crate::key::Root;
 use crate::planted::{self, Bug};
 use crate::primitives::{Failure, Primitives, grant_timer_lease};
 use crate::reads::{Freshness, Reads};
@@ -41,40 +40,32 @@ pub fn has_due_grants(record: &[u8]) -> bool {
 /// waiters. Safe to call at any time. `unix_ms` is the displayed start time of new grants.
 ///
 /// A long queue of shared waiters takes several calls; see [`has_due_grants`].
-pub async fn reconcile<P: Primitives>(
-    primitives: &P,
-    root: &Root,
-    name: &str,
-    unix_ms: i64,
-) -> Result<(), Failure> {
-    run_due_transitions(primitives, root, name, unix_ms).await.map(|_| ())
+pub async fn reconcile<P: Primitives>(primitives: &P, name: &str, unix_ms: i64) -> Result<(), Failure> {
+    run_due_transitions(primitives, name, unix_ms).await.map(|_| ())
 }
 
 /// Runs [`reconcile`] after `keys` have changed. They only help to find lost holders among many.
 pub async fn reconcile_after<P: Primitives>(
     primitives: &P,
-    root: &Root,
     name: &str,
     keys: &[impl AsRef<[u8]>],
     unix_ms: i64,
 ) -> Result<(), Failure> {
-    run_transitions_for(primitives, root, name, Suspects::from_keys(root, keys), unix_ms).await.map(|_| ())
+    run_transitions_for(primitives, name, Suspects::from_keys(keys), unix_ms).await.map(|_| ())
 }
 
 /// Runs a lock's due transitions like [`reconcile`]. Returns whether any was due.
 pub(super) async fn run_due_transitions<P: Primitives>(
     primitives: &P,
-    root: &Root,
     name: &str,
     unix_ms: i64,
 ) -> Result<bool, Failure> {
-    run_transitions_for(primitives, root, name, Suspects::default(), unix_ms).await
+    run_transitions_for(primitives, name, Suspects::default(), unix_ms).await
 }
 
 /// Runs [`run_due_transitions`], and looks for lost holders among `suspects` first.
 async fn run_transitions_for<P: Primitives>(
     primitives: &P,
-    root: &Root,
     name: &str,
     mut suspects: Suspects,
     unix_ms: i64,
@@ -86,7 +77,7 @@ async fn run_transitions_for<P: Primitives>(
     let mut turns = Turns::default();
 
     for _ in 0..ATTEMPTS_MAX {
-        let (stored, revision) = StoredRecord::read(primitives, &Keys::new(root, name), freshness).await?;
+        let (stored, revision) = StoredRecord::read(primitives, &Keys::new(name), freshness).await?;
         if !stored.exists() || planted::is(Bug::ForgottenLock) {
             return Ok(changed);
         }
@@ -105,7 +96,7 @@ async fn run_transitions_for<P: Primitives>(
         // `Plan::promote` sets `more` when it meets one.
         if stored.record.more {
             let waiters_to_check = 1;
-            let evicted = evict_oversized(primitives, root, name, waiters_to_check, unix_ms).await?;
+            let evicted = evict_oversized(primitives, name, waiters_to_check, unix_ms).await?;
             if evicted {
                 changed = true;
                 continue;
@@ -113,13 +104,13 @@ async fn run_transitions_for<P: Primitives>(
         }
 
         freshness = Freshness::AtLeast(revision);
-        let lost = suspects.find_lost(primitives, root, name, &stored.record, freshness).await?;
+        let lost = suspects.find_lost(primitives, name, &stored.record, freshness).await?;
         // Other calls serve the queue too. Waiting behind them for each grant would multiply the time.
         if follows_grant && turns.are_held() && lost.is_empty() {
             return Ok(changed);
         }
 
-        let step = plan_due_transition(primitives, root, name, unix_ms, stored, &lost, freshness).await?;
+        let step = plan_due_transition(primitives, name, unix_ms, stored, &lost, freshness).await?;
         if step.changes_nothing() {
             return Ok(changed);
         }
@@ -144,23 +135,22 @@ async fn run_transitions_for<P: Primitives>(
 /// capacity. Returns whether any such waiter was found.
 pub(super) async fn evict_oversized<P: Primitives>(
     primitives: &P,
-    root: &Root,
     name: &str,
     limit: i64,
     unix_ms: i64,
 ) -> Result<bool, Failure> {
-    let keys = Keys::new(root, name);
+    let keys = Keys::new(name);
     let (stored, revision) = StoredRecord::read(primitives, &keys, Freshness::Serializable).await?;
 
     let waiters =
         read_waiters(primitives, &keys, &stored.record.line, limit, Freshness::AtLeast(revision)).await?;
     let mut evicted = false;
     for kv in waiters {
-        let QueueEntry { owner, number, queued, .. } = QueueEntry::decode(root, &kv)?;
+        let QueueEntry { owner, number, queued, .. } = QueueEntry::decode(&kv)?;
         if exceeds_capacity(name, &stored.record, &queued.locks) {
             let waiter = QueuePlace { owner, locks: queued.locks, number, revision };
             let attempt = 0;
-            remove_waiter(primitives, root, &waiter, attempt, unix_ms).await?;
+            remove_waiter(primitives, &waiter, attempt, unix_ms).await?;
             evicted = true;
         }
     }
@@ -171,12 +161,11 @@ pub(super) async fn evict_oversized<P: Primitives>(
 /// are left. Reads at most two keys.
 pub(super) async fn is_overdue<P: Primitives>(
     primitives: &P,
-    root: &Root,
     name: &str,
     record: &LockRecord,
     freshness: Freshness,
 ) -> Result<bool, Failure> {
-    let keys = Keys::new(root, name);
+    let keys = Keys::new(name);
     // Read the keys that keep the lock taken. A transition is due if none of them exists.
     let reads = match &record.exclusive {
         Some(id) => {
@@ -197,17 +186,16 @@ pub(super) async fn is_overdue<P: Primitives>(
 /// waiters. The lease of a new delay is granted at once, before the transaction runs.
 async fn plan_due_transition<P: Primitives>(
     primitives: &P,
-    root: &Root,
     name: &str,
     unix_ms: i64,
     stored: StoredRecord,
     lost: &[LostHolder],
     freshness: Freshness,
 ) -> Result<Step, Failure> {
-    let keys = Keys::new(root, name);
-    let delay_s = longest_delay_s(primitives, root, lost).await?;
+    let keys = Keys::new(name);
+    let delay_s = longest_delay_s(primitives, lost).await?;
 
-    let mut plan = Plan::new(primitives, root, unix_ms);
+    let mut plan = Plan::new(primitives, unix_ms);
     plan.add_lock(name, stored.clone(), freshness).await?;
     let has_delay = stored.record.delay_lease != 0;
     if has_delay && is_delay_over(primitives, &keys, freshness).await? {
@@ -229,14 +217,10 @@ async fn plan_due_transition<P: Primitives>(
 
 /// Returns the longest lock delay of the `lost` holders, or 0 if none applies. The way in which a
 /// holder's session ended can waive its delay.
-async fn longest_delay_s<P: Primitives>(
-    primitives: &P,
-    root: &Root,
-    lost: &[LostHolder],
-) -> Result<i64, Failure> {
+async fn longest_delay_s<P: Primitives>(primitives: &P, lost: &[LostHolder]) -> Result<i64, Failure> {
     let mut delay_s = 0;
     for holder in lost.iter().filter(|holder| holder.mark.delay_s > 0) {
-        let ended = session::ended(primitives, root, holder.owner.session).await?;
+        let ended = session::ended(primitives, holder.owner.session).await?;
         if !ended.as_ref().is_some_and(session::waives_delay) {
             delay_s = delay_s.max(holder.mark.delay_s);
         }

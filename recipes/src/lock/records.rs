@@ -10,7 +10,6 @@ use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::{LockHolding, LockPolicy, LockQueued, LockRecord};
 
 use super::keys::{Keys, Owner, Part, hexadecimal, part};
-use crate::key::Root;
 use crate::primitives::{Failure, Primitives};
 use crate::reads::{Freshness, Reads, decode};
 use crate::turns::Turns;
@@ -83,8 +82,8 @@ pub fn is_only_counted(record: &LockRecord) -> bool {
 }
 
 impl QueueEntry {
-    pub fn decode(root: &Root, kv: &KeyValue) -> Result<QueueEntry, Failure> {
-        let Some((_, Part::Queued { number, owner })) = part(root, &kv.key) else {
+    pub fn decode(kv: &KeyValue) -> Result<QueueEntry, Failure> {
+        let Some((_, Part::Queued { number, owner })) = part(&kv.key) else {
             return Err(Failure::Invalid(format!("{:?} is not a lock queue key", kv.key)));
         };
         Ok(QueueEntry {

@@ -13,7 +13,6 @@ use super::plan::{Grant, Plan};
 use super::records::StoredRecord;
 use super::{ATTEMPTS_MAX, contention_error, reconcile};
 use crate::check;
-use crate::key::Root;
 use crate::numbers::{HasSession, Token};
 use crate::primitives::{Failure, NO_LEASE, Primitives};
 use crate::reads::{Freshness, decode};
@@ -38,7 +37,6 @@ pub struct BreakRequest {
 /// already ended and blocks no successor.
 pub async fn break_grant<P: Primitives>(
     primitives: &P,
-    root: &Root,
     name: &str,
     token: Token,
     owner: Option<&Owner>,
@@ -48,15 +46,13 @@ pub async fn break_grant<P: Primitives>(
     check::note(&request.reason)?;
     check::optional_id("requester", &request.by)?;
 
-    let call =
-        Call { primitives, root, name, token, owner, request, cause: Cause::Broken, starts_timers: true };
+    let call = Call { primitives, name, token, owner, request, cause: Cause::Broken, starts_timers: true };
     Ok(call.run().await?)
 }
 
 /// Revokes a grant of a session that is being killed. The caller starts the revocation's timer.
 pub(crate) async fn revoke_killed<P: Primitives>(
     primitives: &P,
-    root: &Root,
     name: &str,
     token: Token,
     owner: &Owner,
@@ -65,42 +61,37 @@ pub(crate) async fn revoke_killed<P: Primitives>(
     let Ended { reason, by, skip_delay, unix_ms, .. } = ended.clone();
     let request = &BreakRequest { reason, by, skip_delay, unix_ms };
     let owner = Some(owner);
-    let call =
-        Call { primitives, root, name, token, owner, request, cause: Cause::Killed, starts_timers: false };
+    let call = Call { primitives, name, token, owner, request, cause: Cause::Killed, starts_timers: false };
     call.run().await.map(drop)
 }
 
 /// Breaks one of a session's grants. The caller starts the revocation's timer.
 pub(crate) async fn revoke_forfeited<P: Primitives>(
     primitives: &P,
-    root: &Root,
     name: &str,
     token: Token,
     owner: &Owner,
     request: &BreakRequest,
 ) -> Result<(), Failure> {
     let owner = Some(owner);
-    let call =
-        Call { primitives, root, name, token, owner, request, cause: Cause::Broken, starts_timers: false };
+    let call = Call { primitives, name, token, owner, request, cause: Cause::Broken, starts_timers: false };
     call.run().await.map(drop)
 }
 
 /// Returns the seconds for which the revoked grant with this token may still block successors.
 pub async fn revocation_wait_s<P: Primitives>(
     primitives: &P,
-    root: &Root,
     name: &str,
     token: Token,
     owner: Option<&Owner>,
 ) -> Result<i64, Failure> {
-    let barrier = find_barrier(primitives, &Keys::new(root, name), token, owner).await?;
+    let barrier = find_barrier(primitives, &Keys::new(name), token, owner).await?;
     revocation::max_wait_s(primitives, barrier.as_slice()).await
 }
 
 /// One call to revoke a grant.
 struct Call<'a, P> {
     primitives: &'a P,
-    root: &'a Root,
     name: &'a str,
     token: Token,
     owner: Option<&'a Owner>,
@@ -114,8 +105,8 @@ impl<P: Primitives> Call<'_, P> {
     /// Revokes the grant, retrying after conflicts. Returns the revision, or `None` if the grant
     /// had already ended and no longer blocks successors.
     async fn run(&self) -> Result<Option<i64>, Failure> {
-        let Call { primitives, root, name, token, owner, request, .. } = *self;
-        let keys = Keys::new(root, name);
+        let Call { primitives, name, token, owner, request, .. } = *self;
+        let keys = Keys::new(name);
         let mut maybe_committed = false;
         let mut turns = Turns::default();
 
@@ -125,11 +116,11 @@ impl<P: Primitives> Call<'_, P> {
             let record_revision = stored.mod_revision;
 
             // Commit only if the lock is still as it was read.
-            let mut plan = Plan::new(primitives, root, request.unix_ms);
+            let mut plan = Plan::new(primitives, request.unix_ms);
             plan.add_lock(name, stored, freshness).await?;
             plan.step().require_unchanged(keys.state(), record_revision);
 
-            let grant = find_by_token(primitives, root, name, token, owner, freshness).await?;
+            let grant = find_by_token(primitives, name, token, owner, freshness).await?;
             if let Some(grant) = &grant {
                 self.plan_revocation(&mut plan, grant);
             } else {
@@ -141,7 +132,7 @@ impl<P: Primitives> Call<'_, P> {
 
                 let holder: LockHolder = decode(&barrier)?;
                 if !request.skip_delay {
-                    revocation::start_timers(primitives, root, holder.session()).await?;
+                    revocation::start_timers(primitives, holder.session()).await?;
                     return Ok(Some(revision));
                 }
                 self.plan_skip_delay(&mut plan, &barrier, holder).await?;
@@ -155,7 +146,7 @@ impl<P: Primitives> Call<'_, P> {
                         self.start_timers(grant).await?;
                     }
                     if needs_reconcile {
-                        reconcile(primitives, root, name, request.unix_ms).await?;
+                        reconcile(primitives, name, request.unix_ms).await?;
                     }
                     return Ok(Some(revision));
                 }
@@ -172,17 +163,17 @@ impl<P: Primitives> Call<'_, P> {
     async fn start_timers(&self, grant: &Grant) -> Result<(), Failure> {
         if self.starts_timers {
             let ids = [grant.holding.acquisition_id].into();
-            revocation::start_timers_of(self.primitives, self.root, grant.owner.session, Some(&ids)).await?;
+            revocation::start_timers_of(self.primitives, grant.owner.session, Some(&ids)).await?;
         }
         Ok(())
     }
 
     /// Plans the end of a grant.
     fn plan_revocation(&self, plan: &mut Plan<'_, P>, grant: &Grant) {
-        let Call { root, name, token, cause, .. } = *self;
+        let Call { name, token, cause, .. } = *self;
         let BreakRequest { reason, by, skip_delay, unix_ms } = self.request.clone();
         let Grant { owner, holding, .. } = grant;
-        let keys = Keys::new(root, name);
+        let keys = Keys::new(name);
 
         if cause == Cause::Broken {
             let broken = LockBroken { token: token.0, reason: reason.clone(), by: by.clone(), unix_ms };
@@ -215,7 +206,7 @@ impl<P: Primitives> Call<'_, P> {
             );
             record.barrier = keys.revoked(owner).into();
         }
-        revocation::begin(plan.step(), root, &record, Some(&owner.id));
+        revocation::begin(plan.step(), &record, Some(&owner.id));
     }
 
     /// Plans the removal of a revoked holder without a lock delay.
@@ -225,7 +216,7 @@ impl<P: Primitives> Call<'_, P> {
         barrier: &KeyValue,
         holder: LockHolder,
     ) -> Result<(), Failure> {
-        let pending = revocation::pending(self.primitives, self.root, holder.session()).await?;
+        let pending = revocation::pending(self.primitives, holder.session()).await?;
         if let Some(pending) = pending.iter().find(|pending| pending.record.barrier == barrier.key) {
             pending.remove(plan.step());
         }

@@ -10,7 +10,6 @@ use super::keys::{Keys, ORIGINAL, Owner, UPGRADED};
 use super::leave::{find, find_by_token};
 use super::records::StoredRecord;
 use super::{ATTEMPTS_MAX, contention_error};
-use crate::key::Root;
 use crate::numbers::Token;
 use crate::primitives::{Changes, Failure, Primitives};
 use crate::reads::{Freshness, Reads, decode};
@@ -29,7 +28,6 @@ pub struct Checked {
 /// Follows the smallest valid token of one lock.
 pub struct Floor<P: Primitives> {
     primitives: P,
-    root: Root,
     name: String,
     changes: Option<P::Changes>,
     last_reported: Token,
@@ -38,43 +36,36 @@ pub struct Floor<P: Primitives> {
 /// Returns whether the token belongs to a current holder. Linearizable.
 pub async fn check<P: Primitives>(
     primitives: &P,
-    root: &Root,
     name: &str,
     token: Token,
     owner: Option<&Owner>,
 ) -> Result<Checked, Error> {
     crate::check::name("lock", name)?;
 
-    let (floor, revision) = min_valid_token(primitives, root, name, Freshness::Linearizable).await?;
+    let (floor, revision) = min_valid_token(primitives, name, Freshness::Linearizable).await?;
     if token < floor {
         return Ok(Checked { current: false, floor, revision });
     }
 
     // A token at or above the floor may have been released, or never granted.
-    let holders = find(primitives, root, name, Some(token), owner, Freshness::AtLeast(revision)).await?;
+    let holders = find(primitives, name, Some(token), owner, Freshness::AtLeast(revision)).await?;
     Ok(Checked { current: !holders.is_empty(), floor, revision })
 }
 
 /// Returns the holder with this token, or `None` if its grant has ended.
-pub async fn holder<P: Primitives>(
-    primitives: &P,
-    root: &Root,
-    name: &str,
-    token: Token,
-) -> Result<Option<Owner>, Error> {
-    holder_matching(primitives, root, name, token, None).await
+pub async fn holder<P: Primitives>(primitives: &P, name: &str, token: Token) -> Result<Option<Owner>, Error> {
+    holder_matching(primitives, name, token, None).await
 }
 
 /// Returns the holder with this token, provided that it matches `owner`.
 pub async fn holder_matching<P: Primitives>(
     primitives: &P,
-    root: &Root,
     name: &str,
     token: Token,
     owner: Option<&Owner>,
 ) -> Result<Option<Owner>, Error> {
     crate::check::name("lock", name)?;
-    let found = find_by_token(primitives, root, name, token, owner, Freshness::Linearizable).await?;
+    let found = find_by_token(primitives, name, token, owner, Freshness::Linearizable).await?;
     Ok(found.map(|held| held.owner))
 }
 
@@ -82,11 +73,10 @@ pub async fn holder_matching<P: Primitives>(
 /// that grant is current and exclusive.
 pub(crate) async fn require_exclusive<P: Primitives>(
     primitives: &P,
-    root: &Root,
     name: &str,
     token: Token,
 ) -> Result<Step, Error> {
-    let found = find_by_token(primitives, root, name, token, None, Freshness::Linearizable).await?;
+    let found = find_by_token(primitives, name, token, None, Freshness::Linearizable).await?;
     let held = found.ok_or_else(|| Refusal::stale_token(name, token))?;
     if held.holding.mode() != LockMode::Exclusive {
         let text = format!("token {token} of {name:?} is not exclusive; acquire the lock exclusively");
@@ -94,18 +84,17 @@ pub(crate) async fn require_exclusive<P: Primitives>(
     }
 
     let mut step = Step::default();
-    step.require_created(Keys::new(root, name).holder(&held.owner, held.upgraded), token.revision());
+    step.require_created(Keys::new(name).holder(&held.owner, held.upgraded), token.revision());
     Ok(step)
 }
 
 /// Follows the smallest valid token of a lock. The watch starts with the first [`Floor::next`].
-pub fn floor<P: Primitives>(primitives: &P, root: &Root, name: &str) -> Result<Floor<P>, Error> {
+pub fn floor<P: Primitives>(primitives: &P, name: &str) -> Result<Floor<P>, Error> {
     crate::check::name("lock", name)?;
 
     let primitives = primitives.clone();
-    let root = root.clone();
     let name = name.to_owned();
-    Ok(Floor { primitives, root, name, changes: None, last_reported: Token::NONE })
+    Ok(Floor { primitives, name, changes: None, last_reported: Token::NONE })
 }
 
 impl<P: Primitives> Floor<P> {
@@ -122,11 +111,10 @@ impl<P: Primitives> Floor<P> {
                 },
             };
 
-            let (floor, revision) =
-                min_valid_token(&self.primitives, &self.root, &self.name, freshness).await?;
+            let (floor, revision) = min_valid_token(&self.primitives, &self.name, freshness).await?;
             // Start the watch on the first call, and again after a compaction.
             if freshness == Freshness::Linearizable {
-                let state = Keys::new(&self.root, &self.name).state();
+                let state = Keys::new(&self.name).state();
                 self.changes = Some(self.primitives.watch(state, Vec::new(), revision + 1).await?);
             }
 
@@ -142,11 +130,10 @@ impl<P: Primitives> Floor<P> {
 /// Without a holder, that token is the next revision.
 async fn min_valid_token<P: Primitives>(
     primitives: &P,
-    root: &Root,
     name: &str,
     freshness: Freshness,
 ) -> Result<(Token, i64), Failure> {
-    let keys = Keys::new(root, name);
+    let keys = Keys::new(name);
     let (stored, revision) = StoredRecord::read(primitives, &keys, freshness).await?;
 
     let reads = match &stored.record.exclusive {
@@ -181,7 +168,6 @@ async fn min_valid_token<P: Primitives>(
 /// Asks a holder to release the lock. Returns whether there is such a holder.
 pub async fn request_release<P: Primitives>(
     primitives: &P,
-    root: &Root,
     name: &str,
     token: Token,
     owner: Option<&Owner>,
@@ -192,11 +178,11 @@ pub async fn request_release<P: Primitives>(
     crate::check::optional_id("requester", &request.by)?;
 
     for _ in 0..ATTEMPTS_MAX {
-        let grant = find_by_token(primitives, root, name, token, owner, Freshness::Linearizable).await?;
+        let grant = find_by_token(primitives, name, token, owner, Freshness::Linearizable).await?;
         let Some(held) = grant else { return Ok(false) };
 
         // Read the key again for its modification revision, which the transaction compares.
-        let key = Keys::new(root, name).holder(&held.owner, held.upgraded);
+        let key = Keys::new(name).holder(&held.owner, held.upgraded);
         let mut found = Reads::default().key(key.clone()).run(primitives, Freshness::Linearizable).await?;
         let Some(kv) = found.take_one().filter(|kv| Token::of(kv) == token) else { continue };
 
@@ -207,7 +193,7 @@ pub async fn request_release<P: Primitives>(
         step.rewrite(key, &holding);
         let is_tracked = holding.acquisition_id != 0;
         if is_tracked {
-            tracking::notify(&mut step, root, held.owner.session);
+            tracking::notify(&mut step, held.owner.session);
         }
 
         let outcome = step.run(primitives).await?;

@@ -6,7 +6,6 @@ use tenure_proto::tenure::v1::{LockGrant, LockQueued};
 
 use super::claim::{Claim, QueuePlace, grant_messages, read_claim};
 use super::keys::Keys;
-use crate::key::Root;
 use crate::primitives::{Changes, Failure, Primitives};
 use crate::reads::{Freshness, decode};
 use crate::refusal::{Error, Refusal};
@@ -26,22 +25,14 @@ pub enum Waited {
 
 /// Waits until the lock is granted or the waiter is removed. Cancel-safe: call it again with the
 /// same waiter.
-pub async fn wait<P: Primitives>(
-    primitives: &P,
-    root: &Root,
-    waiter: &QueuePlace,
-) -> Result<Waited, Failure> {
-    Ok(watch_queue_entry(primitives, root, waiter).await?.outcome)
+pub async fn wait<P: Primitives>(primitives: &P, waiter: &QueuePlace) -> Result<Waited, Failure> {
+    Ok(watch_queue_entry(primitives, waiter).await?.outcome)
 }
 
 /// Waits until the lock is granted or the waiter is removed. Returns an error if the acquisition
 /// was ended by [`super::leave()`].
-pub async fn wait_unless_left<P: Primitives>(
-    primitives: &P,
-    root: &Root,
-    waiter: &QueuePlace,
-) -> Result<Waited, Error> {
-    let end = watch_queue_entry(primitives, root, waiter).await?;
+pub async fn wait_unless_left<P: Primitives>(primitives: &P, waiter: &QueuePlace) -> Result<Waited, Error> {
+    let end = watch_queue_entry(primitives, waiter).await?;
     if end.leaving {
         return Err(Refusal::acquisition_ended().into());
     }
@@ -56,12 +47,8 @@ struct WaitEnd {
 
 /// Watches the waiter's entry until it is granted or removed. One queue suffices, because a
 /// waiter leaves all its queues in one revision.
-async fn watch_queue_entry<P: Primitives>(
-    primitives: &P,
-    root: &Root,
-    waiter: &QueuePlace,
-) -> Result<WaitEnd, Failure> {
-    let key = Keys::new(root, &waiter.locks[0].name).queued(&waiter.number, &waiter.owner);
+async fn watch_queue_entry<P: Primitives>(primitives: &P, waiter: &QueuePlace) -> Result<WaitEnd, Failure> {
+    let key = Keys::new(&waiter.locks[0].name).queued(&waiter.number, &waiter.owner);
     let mut since = waiter.revision;
     let mut leaving = false;
 
@@ -79,10 +66,10 @@ async fn watch_queue_entry<P: Primitives>(
             Err(failure) => return Err(failure),
         };
 
-        let (claim, revision) = read_claim(primitives, root, &waiter.owner, &waiter.locks, freshness).await?;
+        let (claim, revision) = read_claim(primitives, &waiter.owner, &waiter.locks, freshness).await?;
         match claim {
             Claim::Held(held) => {
-                let grants = grant_messages(root, &waiter.locks, &held);
+                let grants = grant_messages(&waiter.locks, &held);
                 return Ok(WaitEnd { outcome: Waited::Granted { grants, revision }, leaving });
             }
             Claim::Waiting(current) if current.number == waiter.number => since = revision,

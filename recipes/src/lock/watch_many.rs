@@ -9,7 +9,7 @@ use super::inspect_many::Overview;
 use super::keys::KIND;
 use crate::cached_reads::{CachedRead, LATEST};
 use crate::check;
-use crate::key::{Root, end_of_prefix};
+use crate::key::{ROOT, end_of_prefix};
 use crate::primitives::{Changes, Failure, Primitives};
 use crate::range_cache::CachedRange;
 use crate::reads::Freshness;
@@ -20,7 +20,6 @@ const LOCKS_PER_MESSAGE: usize = 500;
 
 pub struct LocksWatch<P: Primitives> {
     primitives: P,
-    root: Root,
     range: (Vec<u8>, Vec<u8>),
     cached: Option<(Arc<CachedRange<Overview>>, P::Changes)>,
     /// The name after which the initial state continues, or `None` once that is complete.
@@ -40,23 +39,17 @@ pub struct LockUpdate {
 }
 
 /// Watches the lock `name` or, if `prefix` is set, all locks whose names start with `name`.
-pub fn watch<P: Primitives>(
-    primitives: &P,
-    root: &Root,
-    name: &str,
-    prefix: bool,
-) -> Result<LocksWatch<P>, Error> {
+pub fn watch<P: Primitives>(primitives: &P, name: &str, prefix: bool) -> Result<LocksWatch<P>, Error> {
     let range = if prefix {
-        let from = root.key(&[KIND, name]);
+        let from = ROOT.key(&[KIND, name]);
         (from.clone(), end_of_prefix(from))
     } else {
         check::name("lock", name)?;
-        root.below(&[KIND, name])
+        ROOT.below(&[KIND, name])
     };
 
     let primitives = primitives.clone();
-    let root = root.clone();
-    Ok(LocksWatch { primitives, root, range, cached: None, cursor: None, reset: false })
+    Ok(LocksWatch { primitives, range, cached: None, cursor: None, reset: false })
 }
 
 impl<P: Primitives> LocksWatch<P> {
@@ -87,10 +80,9 @@ impl<P: Primitives> LocksWatch<P> {
 
             match changes.next().await {
                 Ok(change) => {
-                    let names = cached.state.affected(&self.root, &change);
-                    *cached = cached.advance(change.revision, |overview| {
-                        overview.follow(&self.root, &change).map(drop)
-                    })?;
+                    let names = cached.state.affected(&change);
+                    *cached =
+                        cached.advance(change.revision, |overview| overview.follow(&change).map(drop))?;
                     if !names.is_empty() {
                         let locks = names.iter().map(|name| cached.state.summary(name)).collect();
                         return Ok(LockUpdate { locks, revision: change.revision, ..LockUpdate::default() });
@@ -107,10 +99,10 @@ impl<P: Primitives> LocksWatch<P> {
 
     /// Reads the initial state, and watches the changes after it.
     async fn start(&mut self) -> Result<(), Failure> {
-        let (primitives, root, range) = (&self.primitives, &self.root, &self.range);
+        let (primitives, range) = (&self.primitives, &self.range);
         let read = CachedRead { primitives, range, revision: LATEST, freshness: Freshness::Linearizable };
         let cached =
-            read.run_serially(|freshness| Overview::load(primitives, root, range.clone(), freshness)).await?;
+            read.run_serially(|freshness| Overview::load(primitives, range.clone(), freshness)).await?;
 
         let (from, to) = range.clone();
         let changes = primitives.watch(from, to, cached.revision + 1).await?;

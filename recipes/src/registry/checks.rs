@@ -4,8 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Registry;
-use super::keys::{InstanceKey, Keys, ParsedKey, ServiceKey};
-use crate::key::Root;
+use super::keys::{self, InstanceKey, ParsedKey, ServiceKey};
 use crate::primitives::{Failure, Primitives};
 use crate::reads::read_keys;
 use crate::step::Step;
@@ -28,14 +27,13 @@ pub enum ServiceCheck {
 impl ServiceCheck {
     /// Returns a cheap precondition of the check: a key prefix, and whether keys with it must exist
     /// (true) or must not exist (false). Returns `None` if the check is always necessary.
-    pub fn needs(self, root: &Root, service: &str) -> Option<(Vec<u8>, bool)> {
-        let keys = Keys::new(root.clone());
+    pub fn needs(self, service: &str) -> Option<(Vec<u8>, bool)> {
         match self {
-            ServiceCheck::Emptied => Some((keys.instances(service).0, false)),
-            ServiceCheck::Recovered => Some((keys.service_key(ServiceKey::Protection, service), true)),
+            ServiceCheck::Emptied => Some((keys::instances(service).0, false)),
+            ServiceCheck::Recovered => Some((keys::service_key(ServiceKey::Protection, service), true)),
             ServiceCheck::Ended => None,
-            ServiceCheck::Departed => Some((keys.departures(service).0, true)),
-            ServiceCheck::Standby => Some((keys.service_key(ServiceKey::Standby, service), true)),
+            ServiceCheck::Departed => Some((keys::departures(service).0, true)),
+            ServiceCheck::Standby => Some((keys::service_key(ServiceKey::Standby, service), true)),
         }
     }
 }
@@ -49,17 +47,15 @@ pub enum KeyChange {
 
 /// Returns the checks that the key changes of one revision require, by service name.
 pub fn affected<'a>(
-    root: &Root,
     events: impl IntoIterator<Item = (&'a [u8], KeyChange)>,
 ) -> BTreeMap<String, BTreeSet<ServiceCheck>> {
-    let keys = Keys::new(root.clone());
     let mut checks: BTreeMap<String, BTreeSet<ServiceCheck>> = BTreeMap::new();
     let mut removed_instances = BTreeSet::new();
     // Instances whose `alive` key or drain timer was deleted, by expiry or by a removal.
     let mut possibly_expired = Vec::new();
 
     for (key, change) in events {
-        match (keys.parse(key), change) {
+        match (keys::parse(key), change) {
             (Some(ParsedKey::Instance { kind: InstanceKey::Alive, service, .. }), KeyChange::Put) => {
                 checks.entry(service).or_default().insert(ServiceCheck::Recovered);
             }
@@ -112,12 +108,12 @@ impl<P: Primitives> Registry<P> {
             ServiceCheck::Emptied => self.remove_if_empty(service).await,
             ServiceCheck::Recovered => {
                 // A recovered instance matters only if it may end a mass-loss protection.
-                let protection = self.keys.service_key(ServiceKey::Protection, service);
+                let protection = keys::service_key(ServiceKey::Protection, service);
                 let (_, [protection_kv]) = read_keys(&self.primitives, [&protection]).await?;
                 if protection_kv.is_some() { self.reconcile(service).await } else { Ok(()) }
             }
             ServiceCheck::Standby => {
-                let marker = self.keys.service_key(ServiceKey::Standby, service);
+                let marker = keys::service_key(ServiceKey::Standby, service);
                 let (_, [marker_kv]) = read_keys(&self.primitives, [&marker]).await?;
                 if marker_kv.is_some() { self.project_standby(service).await } else { Ok(()) }
             }
@@ -126,12 +122,12 @@ impl<P: Primitives> Registry<P> {
 
     /// Removes a service if it has no instances and only the default policy.
     pub(super) async fn remove_if_empty(&self, service: &str) -> Result<(), Failure> {
-        let policy_key = self.keys.policy(service);
+        let policy_key = keys::policy(service);
         let (_, [policy_kv]) = read_keys(&self.primitives, [&policy_key]).await?;
 
         // An empty value is the default policy, whose key only serves to list the service.
         if let Some(kv) = policy_kv.filter(|kv| kv.value.is_empty()) {
-            let (from, to) = self.keys.instances(service);
+            let (from, to) = keys::instances(service);
             let mut step = Step::default();
             step.require_as_read(policy_key.clone(), Some(&kv));
             step.require_empty(from, to);
@@ -142,7 +138,7 @@ impl<P: Primitives> Registry<P> {
                 ServiceKey::Protection,
                 ServiceKey::ProtectionTimer,
             ] {
-                step.delete(self.keys.service_key(kind, service));
+                step.delete(keys::service_key(kind, service));
             }
             // Has no effect if an instance has registered since the read.
             step.commit(&self.primitives).await?;

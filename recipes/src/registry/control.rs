@@ -13,7 +13,7 @@ use tenure_proto::tenure::v1::{
 };
 
 use super::instance::{self, StoredInstance};
-use super::keys::{InstanceKey, ServiceKey};
+use super::keys::{self, InstanceKey, ServiceKey};
 use super::lookup::KEYS_PER_READ;
 use super::policy::{self, Policy};
 use super::validate::{self, WEIGHT_MAX};
@@ -102,7 +102,7 @@ impl<P: Primitives> Registry<P> {
         self.mark_standby(&mut step, &request.service, &record);
         if checks_minimum {
             // Concurrent withdrawals conflict on this key, so they cannot rely on the same count.
-            let withdrawals = self.keys.service_key(ServiceKey::Withdrawals, &request.service);
+            let withdrawals = keys::service_key(ServiceKey::Withdrawals, &request.service);
             step.require_as_read(withdrawals.clone(), state.withdrawals.as_ref());
             step.touch(withdrawals, NO_LEASE);
         }
@@ -147,8 +147,8 @@ impl<P: Primitives> Registry<P> {
         request: &SetInstanceRequest,
         change: &Change,
     ) -> Result<Attempt<SetInstanceResponse>, Failure> {
-        let instance_key = self.keys.instance_key(InstanceKey::Instance, &request.service, &request.id);
-        let overrides_key = self.keys.instance_key(InstanceKey::Overrides, &request.service, &request.id);
+        let instance_key = keys::instance_key(InstanceKey::Instance, &request.service, &request.id);
+        let overrides_key = keys::instance_key(InstanceKey::Overrides, &request.service, &request.id);
         let (revision, [stored, saved]) =
             read_keys(&self.primitives, [&instance_key, &overrides_key]).await?;
         // The instance has registered since the caller's read.
@@ -201,7 +201,7 @@ impl<P: Primitives> Registry<P> {
     ) -> Result<i64, Failure> {
         let deadline_s = record.drain.as_ref().map_or(0, |drain| drain.deadline_s);
         let (lease, _) = self.grant_lease(deadline_s).await?;
-        let key = |kind| self.keys.instance_key(kind, &request.service, &request.id);
+        let key = |kind| keys::instance_key(kind, &request.service, &request.id);
         step.touch(key(InstanceKey::Draining), NO_LEASE);
         step.touch(key(InstanceKey::DrainTimer), lease);
         Ok(lease)
@@ -214,10 +214,10 @@ impl<P: Primitives> Registry<P> {
         id: &str,
     ) -> Result<(i64, Option<InstanceState>), Failure> {
         let keys: [&[u8]; 4] = [
-            &self.keys.instance_key(InstanceKey::Instance, service, id),
-            &self.keys.instance_key(InstanceKey::Alive, service, id),
-            &self.keys.policy(service),
-            &self.keys.service_key(ServiceKey::Withdrawals, service),
+            &keys::instance_key(InstanceKey::Instance, service, id),
+            &keys::instance_key(InstanceKey::Alive, service, id),
+            &keys::policy(service),
+            &keys::service_key(ServiceKey::Withdrawals, service),
         ];
         let (revision, [stored, alive, policy, withdrawals]) = read_keys(&self.primitives, keys).await?;
 
@@ -241,7 +241,7 @@ impl<P: Primitives> Registry<P> {
             stored.kv.key != state.stored.kv.key && instance::is_routable(&stored.record)
         };
         let limit = KEYS_PER_READ.min(i64::from(state.policy.min_available) + 1);
-        let instances = range_request(self.keys.instances(service));
+        let instances = range_request(keys::instances(service));
         let mut pager = Pager::new(RangeRequest { limit, revision: state.revision, ..instances });
 
         let mut routable = 0;
@@ -269,7 +269,7 @@ impl<P: Primitives> Registry<P> {
         revision: i64,
     ) -> Result<usize, Failure> {
         let alive_key = |stored: &StoredInstance| {
-            self.keys.instance_key(InstanceKey::Alive, service, &stored.registration().id)
+            keys::instance_key(InstanceKey::Alive, service, &stored.registration().id)
         };
         let keys: BTreeSet<Vec<u8>> = instances.iter().map(alive_key).collect();
         let Some((first, last)) = keys.first().zip(keys.last()) else { return Ok(0) };
@@ -286,7 +286,7 @@ impl<P: Primitives> Registry<P> {
         request: SetServicePolicyRequest,
     ) -> Result<SetServicePolicyResponse, Error> {
         let requested = validate::set_policy(&request)?;
-        projection::validate(&requested.projections, self.keys.root())?;
+        projection::validate(&requested.projections)?;
 
         let mut attempts = Attempts::default();
         let response = loop {
@@ -314,8 +314,8 @@ impl<P: Primitives> Registry<P> {
     ) -> Result<Attempt<SetServicePolicyResponse>, Error> {
         use set_service_policy_response::Outcome;
 
-        let policy_key = self.keys.policy(&request.service);
-        let marker_key = self.keys.service_key(ServiceKey::Projecting, &request.service);
+        let policy_key = keys::policy(&request.service);
+        let marker_key = keys::service_key(ServiceKey::Projecting, &request.service);
         let (revision, [policy_kv, marker]) = read_keys(&self.primitives, [&policy_key, &marker_key]).await?;
         let policy_revision = policy_kv.as_ref().map_or(0, |kv| kv.mod_revision);
         let respond = |revision, outcome: Outcome, policy, policy_revision| SetServicePolicyResponse {
@@ -350,7 +350,7 @@ impl<P: Primitives> Registry<P> {
             let checked_revision = self.check_no_overlap(&request.service, &requested.projections).await?;
             let Some(checked_revision) = checked_revision else { return Ok(Attempt::Retry) };
             // The check holds only while no service's policy changes.
-            step.require_unchanged_since(self.keys.policies(""), checked_revision);
+            step.require_unchanged_since(keys::policies(""), checked_revision);
         }
         if projections_changed {
             // A marker key lets any process finish a change of the projections.
@@ -372,8 +372,8 @@ impl<P: Primitives> Registry<P> {
         request: EndProtectionRequest,
     ) -> Result<EndProtectionResponse, Error> {
         validate::service(&request.service)?;
-        let protection = self.keys.service_key(ServiceKey::Protection, &request.service);
-        let timer = self.keys.service_key(ServiceKey::ProtectionTimer, &request.service);
+        let protection = keys::service_key(ServiceKey::Protection, &request.service);
+        let timer = keys::service_key(ServiceKey::ProtectionTimer, &request.service);
 
         // Deleting the timer has the same effect as its expiry; `reconcile` does the rest.
         let mut step = Step::default();

@@ -12,7 +12,7 @@ use tenure_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use tenure_proto::tenure::v1::InstanceRecord;
 
 use super::instance::{StoredInstance, add_failures, first_pass_unix_ms, weight};
-use super::keys::InstanceKey;
+use super::keys::{self, InstanceKey};
 use super::{Attempts, Registry};
 use crate::primitives::{EXPIRY_GRACE_MS, Failure, Primitives, grant_timer_lease, has_space};
 use crate::reads::{Freshness, Reads};
@@ -43,7 +43,7 @@ impl<P: Primitives> Registry<P> {
         records: Vec<InstanceRecord>,
     ) -> Result<(), Failure> {
         let known = self.read_departures(service, Freshness::Serializable).await?;
-        let count = Reads::default().count(self.keys.all_departures(""));
+        let count = Reads::default().count(keys::all_departures(""));
         let total: usize = count.run(&self.primitives, Freshness::Serializable).await?.counts.iter().sum();
         let has_room_for_stops = total < DEPARTURES_MAX / 2 && has_space(&self.primitives).await?;
         let has_failures =
@@ -51,7 +51,7 @@ impl<P: Primitives> Registry<P> {
 
         let mut lease = None;
         for mut record in records {
-            let key = self.keys.departure(service, id_of(&record));
+            let key = keys::departure(service, id_of(&record));
             let earlier = known.iter().find(|stored| stored.kv.key == key);
             let has_room = if record.failed { total < DEPARTURES_MAX } else { has_room_for_stops };
             // An attempt that was stopped before it worked has neither left a place nor filled one.
@@ -68,14 +68,14 @@ impl<P: Primitives> Registry<P> {
             };
             step.put(key, &record, id);
         }
-        step.delete(self.keys.losses(service));
+        step.delete(keys::losses(service));
         Ok(())
     }
 
     /// Returns the lease of the current period, which outlasts the retention of all its departures.
     async fn lease_for_departures(&self, has_failures: bool) -> Result<i64, Failure> {
         let retention_s = if has_failures { RETENTION_S } else { STOP_RETENTION_S };
-        let (prefix, _) = self.keys.all_departures("");
+        let (prefix, _) = keys::all_departures("");
         let period = self.now_unix_ms() / (PERIOD_S * 1_000);
         let parts: [&[u8]; 3] = [&prefix, &period.to_be_bytes(), &retention_s.to_be_bytes()];
 
@@ -90,7 +90,7 @@ impl<P: Primitives> Registry<P> {
         service: &str,
         freshness: Freshness,
     ) -> Result<Vec<StoredInstance>, Failure> {
-        let reads = Reads::default().range(self.keys.departures(service), 2 * PER_SERVICE_MAX as i64);
+        let reads = Reads::default().range(keys::departures(service), 2 * PER_SERVICE_MAX as i64);
         let found = reads.run(&self.primitives, freshness).await?;
         Ok(found.into_kvs().filter_map(StoredInstance::decode).collect())
     }
@@ -131,8 +131,8 @@ impl<P: Primitives> Registry<P> {
             ..RangeRequest::default()
         };
         let ids = departures.iter().map(|stored| &stored.registration().id);
-        let keys = ids.map(|id| self.keys.instance_key(InstanceKey::Instance, service, id));
-        let reads = Reads::default().keys(keys).range_with(self.keys.instances(service), newest);
+        let keys = ids.map(|id| keys::instance_key(InstanceKey::Instance, service, id));
+        let reads = Reads::default().keys(keys).range_with(keys::instances(service), newest);
         let found = reads.run(&self.primitives, Freshness::Linearizable).await?;
         let instances: Vec<_> = found.into_kvs().filter_map(StoredInstance::decode).collect();
 

@@ -5,7 +5,7 @@ use tenure_proto::tenure::v1::{DeregisterRequest, DeregisterResponse, Health, In
 
 use super::instance::{self, StoredInstance};
 use super::instance_state::InstanceState;
-use super::keys::InstanceKey;
+use super::keys::{self, InstanceKey};
 use super::policy::Policy;
 use super::{Attempts, Registry, projection, response_header, validate};
 use crate::attempt::Attempt;
@@ -90,7 +90,7 @@ impl<P: Primitives> Registry<P> {
         request: &DeregisterRequest,
         state: &InstanceState,
     ) -> Result<Option<i64>, Failure> {
-        let instance_key = self.keys.instance_key(InstanceKey::Instance, &request.service, &request.id);
+        let instance_key = keys::instance_key(InstanceKey::Instance, &request.service, &request.id);
         let mut step = Step::default();
         step.require_absent(instance_key);
 
@@ -113,7 +113,7 @@ impl<P: Primitives> Registry<P> {
         // A registration may still be in flight, so leave a tombstone that rejects it.
         let policy = Policy::from_stored(state.policy.as_ref());
         let (lease, _) = self.grant_lease(policy.ttl_s).await?;
-        let tombstone = self.keys.instance_key(InstanceKey::Tombstone, &request.service, &request.id);
+        let tombstone = keys::instance_key(InstanceKey::Tombstone, &request.service, &request.id);
         step.require_as_read(tombstone.clone(), state.tombstone.as_ref());
         step.put(tombstone, &Tombstone { incarnation: request.incarnation, by_operator: false }, lease);
         step.commit(&self.primitives).await
@@ -121,10 +121,10 @@ impl<P: Primitives> Registry<P> {
 
     /// Adds the deletion of the keys that would outlast an instance's record.
     pub(super) fn forget(&self, step: &mut Step, service: &str, id: &str) {
-        step.delete(self.keys.instance_key(InstanceKey::Overrides, service, id));
-        step.delete(self.keys.instance_key(InstanceKey::DrainTimer, service, id));
-        step.delete(self.keys.departure(service, id));
-        step.delete(self.keys.losses(service));
+        step.delete(keys::instance_key(InstanceKey::Overrides, service, id));
+        step.delete(keys::instance_key(InstanceKey::DrainTimer, service, id));
+        step.delete(keys::departure(service, id));
+        step.delete(keys::losses(service));
     }
 
     /// Returns a lease for the tombstone. The instance's own lease can be reused, as no one renews
@@ -148,7 +148,7 @@ impl<P: Primitives> Registry<P> {
     /// Makes `step` delete an instance and leave a tombstone.
     pub(super) fn remove(&self, step: &mut Step, stored: &StoredInstance, tombstone: &Tombstone, lease: i64) {
         let registration = stored.registration();
-        let key = |kind| self.keys.instance_key(kind, &registration.service, &registration.id);
+        let key = |kind| keys::instance_key(kind, &registration.service, &registration.id);
         stored.require_unchanged(step);
         step.put(key(InstanceKey::Tombstone), tombstone, lease);
         for kind in [InstanceKey::Instance, InstanceKey::Alive, InstanceKey::Loss, InstanceKey::Draining] {

@@ -10,6 +10,7 @@ use tenure_proto::tenure::v1::{Instance, ServiceRange};
 use super::Registry;
 use super::hosts::{HostIndex, host_names};
 use super::instance::StoredInstance;
+use super::keys;
 use super::lookup::Scan;
 use super::mirror::{Mirror, MirroredInstance, Place};
 use crate::primitives::{Failure, Primitives};
@@ -56,9 +57,9 @@ impl<P: Primitives> Registry<P> {
         cached: &Arc<CachedRange<Mirror>>,
     ) -> Result<Arc<CachedRange<Detail>>, Failure> {
         let range = match services.and_then(|services| services.which.as_ref()) {
-            Some(Which::Service(service)) => self.keys.departures(service),
-            Some(Which::Prefix(prefix)) => self.keys.all_departures(prefix),
-            None => self.keys.all_departures(""),
+            Some(Which::Service(service)) => keys::departures(service),
+            Some(Which::Prefix(prefix)) => keys::all_departures(prefix),
+            None => keys::all_departures(""),
         };
         let series =
             self.primitives.range_cache().map_or_else(Series::<Detail>::new, |cache| cache.series(&range));

@@ -6,7 +6,7 @@ use tenure_proto::tenure::v1::drain::End;
 use tenure_proto::tenure::v1::{Drain, Tombstone};
 
 use super::instance::StoredInstance;
-use super::keys::InstanceKey;
+use super::keys::{self, InstanceKey};
 use super::{Registry, projection};
 use crate::primitives::{Failure, Primitives};
 use crate::reads::read_keys;
@@ -37,14 +37,14 @@ pub fn begin(drain: &mut Option<Drain>, request: &Drain, for_host: bool, unix_ms
 impl<P: Primitives> Registry<P> {
     /// Adds the deletion of an instance's drain marker and timer to `step`.
     pub(super) fn remove_drain(&self, step: &mut Step, service: &str, id: &str) {
-        step.delete(self.keys.instance_key(InstanceKey::Draining, service, id));
-        step.delete(self.keys.instance_key(InstanceKey::DrainTimer, service, id));
+        step.delete(keys::instance_key(InstanceKey::Draining, service, id));
+        step.delete(keys::instance_key(InstanceKey::DrainTimer, service, id));
     }
 
     /// Applies the end action of a drain whose deadline has passed. Returns false if the
     /// transaction conflicted with a concurrent change.
     pub(super) async fn end_drain(&self, service: &str, id: &str) -> Result<bool, Failure> {
-        let key = |kind| self.keys.instance_key(kind, service, id);
+        let key = |kind| keys::instance_key(kind, service, id);
         let instance_key = key(InstanceKey::Instance);
         let alive_key = key(InstanceKey::Alive);
         let draining_key = key(InstanceKey::Draining);

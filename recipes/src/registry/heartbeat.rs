@@ -9,7 +9,7 @@ use tenure_proto::tenure::v1::heartbeat_result::Outcome;
 use tenure_proto::tenure::v1::{Health, Heartbeat, HeartbeatResult, InstanceRecord};
 
 use super::instance::{StoredInstance, add_failures, admitted_health, first_pass_unix_ms, is_routable};
-use super::keys::InstanceKey;
+use super::keys::{self, InstanceKey};
 use super::policy::{self, Policy};
 use super::{Attempts, Registry};
 use super::{projection, validate};
@@ -75,7 +75,7 @@ impl<P: Primitives> Registry<P> {
     /// Looks up the sender of each heartbeat in this member's possibly stale state.
     async fn read_local(&self, beats: &[Heartbeat]) -> Result<Vec<LocalInstance>, Failure> {
         let keys =
-            beats.iter().map(|beat| self.keys.instance_key(InstanceKey::Instance, &beat.service, &beat.id));
+            beats.iter().map(|beat| keys::instance_key(InstanceKey::Instance, &beat.service, &beat.id));
         let found = Reads::default().keys(keys).run(&self.primitives, Freshness::Serializable).await?;
 
         let instances = beats.iter().zip(found.into_singles()).map(|(beat, kv)| {
@@ -204,11 +204,11 @@ impl<P: Primitives> Registry<P> {
         beat: &Heartbeat,
         store_health: &mut Option<bool>,
     ) -> Result<Attempt<HeartbeatResult>, Failure> {
-        let key = |kind| self.keys.instance_key(kind, &beat.service, &beat.id);
+        let key = |kind| keys::instance_key(kind, &beat.service, &beat.id);
         let instance_key = key(InstanceKey::Instance);
         let alive_key = key(InstanceKey::Alive);
         let loss_key = key(InstanceKey::Loss);
-        let policy_key = self.keys.policy(&beat.service);
+        let policy_key = keys::policy(&beat.service);
         let (_, [instance_kv, alive_kv, policy_kv]) =
             read_keys(&self.primitives, [&instance_key, &alive_key, &policy_key]).await?;
 

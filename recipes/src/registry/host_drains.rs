@@ -21,7 +21,7 @@ use super::hosts::host_names;
 use super::keys::Range;
 use super::{Attempts, Registry, response_header, validate};
 use crate::check;
-use crate::key::Root;
+use crate::key::ROOT;
 use crate::primitives::{NO_LEASE, Primitives};
 use crate::reads::{range_request, read_keys};
 use crate::refusal::{Error, Reason, Refusal};
@@ -36,21 +36,21 @@ const ONE_SERVICE: &str = "service";
 const DRAINS_MAX: i64 = 2_000;
 
 /// Returns the key of a [`HostDrain`]. `host` is normalized; an empty `service` means all.
-pub fn host_drain_key(root: &Root, service: &str, host: &str) -> Vec<u8> {
+pub fn host_drain_key(service: &str, host: &str) -> Vec<u8> {
     match service {
-        "" => root.key(&[HOSTS, ALL_SERVICES, host]),
-        _ => root.key(&[HOSTS, ONE_SERVICE, service, host]),
+        "" => ROOT.key(&[HOSTS, ALL_SERVICES, host]),
+        _ => ROOT.key(&[HOSTS, ONE_SERVICE, service, host]),
     }
 }
 
 /// Returns the range of the keys of all kept drains.
-pub fn host_drain_range(root: &Root) -> Range {
-    root.below(&[HOSTS])
+pub fn host_drain_range() -> Range {
+    ROOT.below(&[HOSTS])
 }
 
 /// Returns the keys of the drains that would apply to a registration.
-pub(super) fn keys_for(root: &Root, registration: &Registration) -> Vec<Vec<u8>> {
-    let keys = |host: String| ["", &registration.service].map(|service| host_drain_key(root, service, &host));
+pub(super) fn keys_for(registration: &Registration) -> Vec<Vec<u8>> {
+    let keys = |host: String| ["", &registration.service].map(|service| host_drain_key(service, &host));
     host_names(registration).into_iter().flat_map(keys).collect()
 }
 
@@ -86,7 +86,7 @@ impl<P: Primitives> Registry<P> {
         validate::set_host_drain(&request)?;
         let SetHostDrainRequest { host, service, reason, undrain } = request;
         let host = normalize_host(&host);
-        let key = host_drain_key(self.keys.root(), &service, &host);
+        let key = host_drain_key(&service, &host);
         let mut drain = HostDrain { host, service, reason, since_unix_ms: self.now_unix_ms() };
 
         let mut attempts = Attempts::default();
@@ -119,7 +119,7 @@ impl<P: Primitives> Registry<P> {
         self.primitives.check_space(drain.encoded_len()).await?;
 
         let scope = if drain.service.is_empty() { ALL_SERVICES } else { ONE_SERVICE };
-        let range = self.keys.root().below(&[HOSTS, scope]);
+        let range = ROOT.below(&[HOSTS, scope]);
         let request = RangeRequest { count_only: true, ..range_request(range) };
         if self.primitives.range(request).await?.count >= DRAINS_MAX {
             let text =
@@ -135,10 +135,10 @@ impl<P: Primitives> Registry<P> {
         request: ListHostDrainsRequest,
     ) -> Result<ListHostDrainsResponse, Error> {
         let range = if request.service.is_empty() {
-            host_drain_range(self.keys.root())
+            host_drain_range()
         } else {
             validate::service(&request.service)?;
-            self.keys.root().below(&[HOSTS, ONE_SERVICE, &request.service])
+            ROOT.below(&[HOSTS, ONE_SERVICE, &request.service])
         };
 
         let response = self.primitives.range(range_request(range)).await?;

@@ -5,7 +5,7 @@ use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::{InstanceOverrides, Tombstone};
 
 use super::instance::StoredInstance;
-use super::keys::InstanceKey;
+use super::keys::{self, InstanceKey};
 use super::{Registry, overrides};
 use crate::primitives::{Failure, Primitives};
 use crate::reads::{Freshness, Reads};
@@ -47,12 +47,12 @@ impl<P: Primitives> Registry<P> {
         id: &str,
         host_keys: Vec<Vec<u8>>,
     ) -> Result<InstanceState, Failure> {
-        let key = |kind| self.keys.instance_key(kind, service, id);
+        let key = |kind| keys::instance_key(kind, service, id);
         let mut keys = vec![
             key(InstanceKey::Instance),
             key(InstanceKey::Alive),
             key(InstanceKey::Tombstone),
-            self.keys.policy(service),
+            keys::policy(service),
             key(InstanceKey::Overrides),
             key(InstanceKey::DrainTimer),
         ];

@@ -8,7 +8,7 @@ use tenure_proto::mvccpb::KeyValue;
 
 use super::Registry;
 use super::instance::StoredInstance;
-use super::keys::{InstanceKey, ParsedKey, ServiceKey};
+use super::keys::{self, InstanceKey, ParsedKey, ServiceKey};
 use super::lookup::{LATEST, Scan};
 use super::loss::{Evidence, ServiceCounts, is_mass_loss};
 use super::policy::Policy;
@@ -130,10 +130,10 @@ impl<P: Primitives> Registry<P> {
     ) -> Result<Inventory, Failure> {
         let mut inventory = Inventory { is_partial: true, ..Inventory::default() };
         for batch in ids.chunks(INSTANCES_PER_READ) {
-            let keys_of = |id| SURVEYED_KEYS.map(|kind| self.keys.instance_key(kind, service, id));
+            let keys_of = |id| SURVEYED_KEYS.map(|kind| keys::instance_key(kind, service, id));
             let reads = batch.iter().map(String::as_str).flat_map(keys_of).fold(Reads::default(), Reads::key);
             for kv in reads.run(&self.primitives, Freshness::Linearizable).await?.into_kvs() {
-                if let Some(key) = self.keys.parse(&kv.key) {
+                if let Some(key) = keys::parse(&kv.key) {
                     inventory.insert(key, kv);
                 }
             }
@@ -146,11 +146,11 @@ impl<P: Primitives> Registry<P> {
     /// Returns whether the service is protected, may have to be, or is changing its projections.
     async fn needs_full_inventory(&self, service: &str) -> Result<bool, Failure> {
         let reads = Reads::default()
-            .key(self.keys.policy(service))
-            .key(self.keys.service_key(ServiceKey::Protection, service))
-            .key(self.keys.service_key(ServiceKey::Projecting, service))
-            .count(self.keys.instances(service))
-            .count(self.keys.alive(service));
+            .key(keys::policy(service))
+            .key(keys::service_key(ServiceKey::Protection, service))
+            .key(keys::service_key(ServiceKey::Projecting, service))
+            .count(keys::instances(service))
+            .count(keys::alive(service));
         let mut found = reads.run(&self.primitives, Freshness::Linearizable).await?;
         let policy = Policy::from_stored(found.take_one().as_ref());
         let [_, 0, 0, instances, alive] = found.counts[..] else { return Ok(true) };
@@ -172,9 +172,9 @@ impl<P: Primitives> Registry<P> {
 
     async fn scan_service(&self, service: &str, scan: Scan) -> Result<Inventory, Failure> {
         let mut inventory = Inventory::default();
-        let range = self.keys.service(service);
+        let range = keys::service(service);
         let collect = |kv: KeyValue| {
-            if let Some(key) = self.keys.parse(&kv.key) {
+            if let Some(key) = keys::parse(&kv.key) {
                 inventory.insert(key, kv);
             }
         };

@@ -17,7 +17,7 @@
 //! registry/<service>/standby               empty; a projected instance may have weight 0
 //! ```
 
-use crate::key::Root;
+use crate::key::ROOT;
 
 const DEPARTURES: &str = "departures";
 const LOSSES: &str = "losses";
@@ -118,85 +118,72 @@ impl ParsedKey {
     }
 }
 
-#[derive(Clone, Debug)]
-pub struct Keys(Root);
+pub fn instance_key(kind: InstanceKey, service: &str, id: &str) -> Vec<u8> {
+    ROOT.key(&[REGISTRY, service, kind.segment(), id])
+}
 
-impl Keys {
-    pub fn new(root: Root) -> Keys {
-        Keys(root)
-    }
+pub fn service_key(kind: ServiceKey, service: &str) -> Vec<u8> {
+    ROOT.key(&[REGISTRY, service, kind.segment()])
+}
 
-    pub fn root(&self) -> &Root {
-        &self.0
-    }
+pub fn policy(service: &str) -> Vec<u8> {
+    ROOT.key(&[SERVICES, service])
+}
 
-    pub fn instance_key(&self, kind: InstanceKey, service: &str, id: &str) -> Vec<u8> {
-        self.0.key(&[REGISTRY, service, kind.segment(), id])
-    }
+/// Returns the key in which version 0.4.0 remembers failed instances.
+pub fn losses(service: &str) -> Vec<u8> {
+    ROOT.key(&[LOSSES, service])
+}
 
-    pub fn service_key(&self, kind: ServiceKey, service: &str) -> Vec<u8> {
-        self.0.key(&[REGISTRY, service, kind.segment()])
-    }
+pub fn departure(service: &str, id: &str) -> Vec<u8> {
+    ROOT.key(&[DEPARTURES, service, id])
+}
 
-    pub fn policy(&self, service: &str) -> Vec<u8> {
-        self.0.key(&[SERVICES, service])
-    }
+pub fn departures(service: &str) -> Range {
+    ROOT.below(&[DEPARTURES, service])
+}
 
-    /// Returns the key in which version 0.4.0 remembers failed instances.
-    pub fn losses(&self, service: &str) -> Vec<u8> {
-        self.0.key(&[LOSSES, service])
-    }
+/// Returns the range of the departures from services whose names start with `prefix`.
+pub fn all_departures(prefix: &str) -> Range {
+    ROOT.starting(&[DEPARTURES], prefix)
+}
 
-    pub fn departure(&self, service: &str, id: &str) -> Vec<u8> {
-        self.0.key(&[DEPARTURES, service, id])
-    }
+/// Returns the range of all of a service's keys except its policy and its departures.
+pub fn service(service: &str) -> Range {
+    ROOT.below(&[REGISTRY, service])
+}
 
-    pub fn departures(&self, service: &str) -> Range {
-        self.0.below(&[DEPARTURES, service])
-    }
+pub fn instances(service: &str) -> Range {
+    ROOT.below(&[REGISTRY, service, InstanceKey::Instance.segment()])
+}
 
-    /// Returns the range of the departures from services whose names start with `prefix`.
-    pub fn all_departures(&self, prefix: &str) -> Range {
-        self.0.starting(&[DEPARTURES], prefix)
-    }
+pub fn alive(service: &str) -> Range {
+    ROOT.below(&[REGISTRY, service, InstanceKey::Alive.segment()])
+}
 
-    /// Returns the range of all of a service's keys except its policy and its departures.
-    pub fn service(&self, service: &str) -> Range {
-        self.0.below(&[REGISTRY, service])
-    }
+/// Returns the range of all keys of services whose names start with `prefix`.
+pub fn services(prefix: &str) -> Range {
+    ROOT.starting(&[REGISTRY], prefix)
+}
 
-    pub fn instances(&self, service: &str) -> Range {
-        self.0.below(&[REGISTRY, service, InstanceKey::Instance.segment()])
-    }
+pub fn policies(prefix: &str) -> Range {
+    ROOT.starting(&[SERVICES], prefix)
+}
 
-    pub fn alive(&self, service: &str) -> Range {
-        self.0.below(&[REGISTRY, service, InstanceKey::Alive.segment()])
+/// Returns the service whose policy has this key.
+pub fn parse_policy_key(key: &[u8]) -> Option<String> {
+    match <[String; 2]>::try_from(ROOT.segments(key)?) {
+        Ok([first, service]) if first == SERVICES => Some(service),
+        _ => None,
     }
+}
 
-    /// Returns the range of all keys of services whose names start with `prefix`.
-    pub fn services(&self, prefix: &str) -> Range {
-        self.0.starting(&[REGISTRY], prefix)
-    }
-
-    pub fn policies(&self, prefix: &str) -> Range {
-        self.0.starting(&[SERVICES], prefix)
-    }
-
-    /// Returns the service whose policy has this key.
-    pub fn parse_policy_key(&self, key: &[u8]) -> Option<String> {
-        match <[String; 2]>::try_from(self.0.segments(key)?) {
-            Ok([first, service]) if first == SERVICES => Some(service),
-            _ => None,
-        }
-    }
-
-    /// Parses a key; `None` if it is not one of the registry's.
-    pub fn parse(&self, key: &[u8]) -> Option<ParsedKey> {
-        let segments = self.0.segments(key)?;
-        let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
-        let [REGISTRY, service, ref role @ ..] = segments[..] else { return None };
-        ParsedKey::parse(service, role)
-    }
+/// Parses a key; `None` if it is not one of the registry's.
+pub fn parse(key: &[u8]) -> Option<ParsedKey> {
+    let segments = ROOT.segments(key)?;
+    let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
+    let [REGISTRY, service, ref role @ ..] = segments[..] else { return None };
+    ParsedKey::parse(service, role)
 }
 
 #[cfg(test)]
@@ -207,31 +194,30 @@ mod tests {
 
     #[test]
     fn keys_parse_back_and_lie_in_service_range() {
-        let keys = Keys::new(Root::server());
         for service in ["web", "a/b", "100%", "ä"] {
-            let (from, to) = keys.service(service);
+            let (from, to) = super::service(service);
             for kind in InstanceKey::ALL {
-                let key = keys.instance_key(kind, service, "x/1");
+                let key = instance_key(kind, service, "x/1");
                 assert!(from <= key && key < to);
                 let parsed = ParsedKey::Instance { service: service.to_owned(), kind, id: "x/1".to_owned() };
-                assert_eq!(keys.parse(&key), Some(parsed));
+                assert_eq!(parse(&key), Some(parsed));
             }
 
             for kind in ServiceKey::ALL {
-                let key = keys.service_key(kind, service);
+                let key = service_key(kind, service);
                 assert!(from <= key && key < to);
-                assert_eq!(keys.parse(&key), Some(ParsedKey::Service { service: service.to_owned(), kind }));
+                assert_eq!(parse(&key), Some(ParsedKey::Service { service: service.to_owned(), kind }));
             }
 
-            assert_eq!(keys.parse_policy_key(&keys.policy(service)).as_deref(), Some(service));
+            assert_eq!(parse_policy_key(&policy(service)).as_deref(), Some(service));
             let prefix: String = service.chars().take(2).collect();
-            let (from, to) = keys.services(&prefix);
-            assert!((from..to).contains(&keys.service_key(ServiceKey::Protection, service)));
+            let (from, to) = services(&prefix);
+            assert!((from..to).contains(&service_key(ServiceKey::Protection, service)));
         }
 
-        let (from, to) = keys.services("web");
-        assert!(!(from..to).contains(&keys.service_key(ServiceKey::Protection, "we")));
-        assert_eq!(keys.parse(&keys.policy("web")), None);
-        assert_eq!(keys.parse(b"/_tenure/lock/a"), None);
+        let (from, to) = services("web");
+        assert!(!(from..to).contains(&service_key(ServiceKey::Protection, "we")));
+        assert_eq!(parse(&policy("web")), None);
+        assert_eq!(parse(b"/_tenure/lock/a"), None);
     }
 }

@@ -10,7 +10,7 @@ use tenure_proto::tenure::v1::{
     LookupResponse, ProtectedService, Service, ServiceRange,
 };
 
-use super::keys::Range;
+use super::keys::{self, Range};
 use super::mirror::{Mirror, Place};
 use super::policy;
 use super::selector::selects;
@@ -118,7 +118,7 @@ impl<P: Primitives> Registry<P> {
 
     /// Returns the instances of a service, from this member's state.
     pub async fn cached_service(&self, service: &str) -> Result<CachedService, Failure> {
-        let range = self.keys.service(service);
+        let range = keys::service(service);
         let cached = self.cached(&range, LATEST, Freshness::Serializable).await?;
         Ok(CachedService { range, cached })
     }
@@ -128,9 +128,9 @@ impl<P: Primitives> Registry<P> {
         validate::list_services(&request)?;
 
         let limit = if request.limit == 0 { DEFAULT_SERVICES_LIMIT } else { request.limit };
-        let (mut from, to) = self.keys.policies(&request.prefix);
+        let (mut from, to) = keys::policies(&request.prefix);
         if !request.after.is_empty() {
-            from = from.max(key_after(&self.keys.policy(&request.after)));
+            from = from.max(key_after(&keys::policy(&request.after)));
         }
         let range = RangeRequest { limit: i64::from(limit), ..range_request((from, to)) };
         let response = self.primitives.range(range).await?;
@@ -138,9 +138,9 @@ impl<P: Primitives> Registry<P> {
 
         let mut services = Vec::with_capacity(response.kvs.len());
         for kv in &response.kvs {
-            let Some(name) = self.keys.parse_policy_key(&kv.key) else { continue };
+            let Some(name) = keys::parse_policy_key(&kv.key) else { continue };
             // The leader has confirmed the revision, and need not be asked again for each service.
-            let cached = self.cached(&self.keys.service(&name), revision, Freshness::Serializable).await?;
+            let cached = self.cached(&keys::service(&name), revision, Freshness::Serializable).await?;
             services.push(service_summary(name, kv, &cached.state));
         }
         Ok(ListServicesResponse { header: response_header(revision), services, more: response.more })
@@ -148,9 +148,9 @@ impl<P: Primitives> Registry<P> {
 
     pub(super) fn range_of(&self, services: Option<&ServiceRange>) -> Range {
         match services.and_then(|services| services.which.as_ref()) {
-            Some(Which::Service(service)) => self.keys.service(service),
-            Some(Which::Prefix(prefix)) => self.keys.services(prefix),
-            None => self.keys.services(""),
+            Some(Which::Service(service)) => keys::service(service),
+            Some(Which::Prefix(prefix)) => keys::services(prefix),
+            None => keys::services(""),
         }
     }
 
@@ -174,7 +174,7 @@ impl<P: Primitives> Registry<P> {
     ) -> Result<(Mirror, i64), Failure> {
         let mut attempts = Attempts::default();
         loop {
-            let mut mirror = Mirror::new(self.keys.clone());
+            let mut mirror = Mirror::default();
             let result = self.scan(range, revision, freshness, Scan::WithValues, |kv| mirror.load(kv)).await;
             match result {
                 Ok(revision) => return Ok((mirror, revision)),

@@ -14,7 +14,7 @@ use tenure_proto::tenure::v1::watch_instances_response::{self as reply, Removal,
 use tenure_proto::tenure::v1::{Health, Instance, InstanceSelector, Protection};
 
 use super::instance::StoredInstance;
-use super::keys::{InstanceKey, Keys, ParsedKey, ServiceKey};
+use super::keys::{self, InstanceKey, ParsedKey, ServiceKey};
 use super::selector::selects;
 use crate::primitives::Change;
 use crate::range_cache::State;
@@ -23,9 +23,8 @@ use crate::range_cache::State;
 pub(super) type Place = (String, String);
 
 /// Instances of one or more services at a revision. A clone shares all that does not change.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Mirror {
-    keys: Keys,
     entries: RedBlackTreeMapSync<Place, MirroredInstance>,
     protections: RedBlackTreeMapSync<String, Protection>,
 }
@@ -62,14 +61,6 @@ impl State for Mirror {
 }
 
 impl Mirror {
-    pub(super) fn new(keys: Keys) -> Mirror {
-        Mirror {
-            keys,
-            entries: RedBlackTreeMapSync::new_sync(),
-            protections: RedBlackTreeMapSync::new_sync(),
-        }
-    }
-
     /// Adds a key of the snapshot.
     pub fn load(&mut self, kv: KeyValue) {
         self.set(kv, EventType::Put);
@@ -94,7 +85,7 @@ impl Mirror {
         let mut touched: BTreeMap<Place, bool> = BTreeMap::new();
         for event in &change.events {
             let Some(kv) = &event.kv else { continue };
-            if let Some(ParsedKey::Instance { service, kind, id }) = self.keys.parse(&kv.key) {
+            if let Some(ParsedKey::Instance { service, kind, id }) = keys::parse(&kv.key) {
                 *touched.entry((service, id)).or_default() |= kind == InstanceKey::Tombstone && is_put(event);
             }
         }
@@ -140,7 +131,7 @@ impl Mirror {
     /// Mirrors an event of a record, an `alive` key or a protection. Other keys do not affect lookups.
     fn set(&mut self, kv: KeyValue, event: EventType) {
         let exists = event == EventType::Put;
-        match self.keys.parse(&kv.key) {
+        match keys::parse(&kv.key) {
             Some(ParsedKey::Instance { service, kind: InstanceKey::Instance, id }) => {
                 let stored = exists.then(|| StoredInstance::decode(kv)).flatten();
                 self.change_entry((service, id), |entry| {

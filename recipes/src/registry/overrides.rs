@@ -12,7 +12,7 @@ use tenure_proto::tenure::v1::set_instance_request::Change;
 use tenure_proto::tenure::v1::{Drain, InstanceOverrides, InstanceRecord};
 
 use super::Registry;
-use super::keys::InstanceKey;
+use super::keys::{self, InstanceKey};
 use super::validate::WEIGHT_MAX;
 use crate::primitives::{Failure, Primitives};
 use crate::reads::read_keys;
@@ -67,7 +67,7 @@ impl<P: Primitives> Registry<P> {
     ) -> Result<Option<i64>, Failure> {
         let Some(registration) = &record.registration else { return Ok(None) };
 
-        let key = self.keys.instance_key(InstanceKey::Overrides, &registration.service, &registration.id);
+        let key = keys::instance_key(InstanceKey::Overrides, &registration.service, &registration.id);
         let overrides = from_record(record);
         if overrides == InstanceOverrides::default() {
             step.delete(key);

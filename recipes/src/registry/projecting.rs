@@ -6,7 +6,7 @@ use tenure_proto::tenure::v1::{InstanceRecord, Projection};
 
 use super::Registry;
 use super::instance::StoredInstance;
-use super::keys::ServiceKey;
+use super::keys::{self, ServiceKey};
 use super::lookup::{LATEST, Scan};
 use super::policy;
 use super::projection::{self, PROJECTIONS_MAX};
@@ -24,8 +24,8 @@ impl<P: Primitives> Registry<P> {
     /// Rewrites the instances whose projections differ from the service's policy. If every batch
     /// commits, deletes `marker`, the key that flags the change as unfinished.
     pub(super) async fn apply_projections(&self, service: &str, marker: &KeyValue) -> Result<(), Failure> {
-        let policy_key = self.keys.policy(service);
-        let marker_key = self.keys.service_key(ServiceKey::Projecting, service);
+        let policy_key = keys::policy(service);
+        let marker_key = keys::service_key(ServiceKey::Projecting, service);
         let (_, [policy]) = read_keys(&self.primitives, [&policy_key]).await?;
         let projections = policy::decode(policy.as_ref()).projections;
 
@@ -34,7 +34,7 @@ impl<P: Primitives> Registry<P> {
             let stored = StoredInstance::decode(kv);
             outdated.extend(stored.filter(|stored| stored.record.projections != projections));
         };
-        let range = self.keys.instances(service);
+        let range = keys::instances(service);
         match self.scan(&range, LATEST, Freshness::Linearizable, Scan::WithValues, collect).await {
             // The marker remains, so the next reconciliation retries.
             Err(Failure::Compacted { .. }) => return Ok(()),
@@ -74,13 +74,13 @@ impl<P: Primitives> Registry<P> {
     ) -> Result<Option<i64>, Error> {
         let mut others = Vec::new();
         let collect = |kv: KeyValue| {
-            if let Some(name) = self.keys.parse_policy_key(&kv.key)
+            if let Some(name) = keys::parse_policy_key(&kv.key)
                 && name != service
             {
                 others.push((name, policy::decode(Some(&kv)).projections));
             }
         };
-        let range = self.keys.policies("");
+        let range = keys::policies("");
         let scanned = self.scan(&range, LATEST, Freshness::Linearizable, Scan::WithValues, collect).await;
         let revision = match scanned {
             Err(Failure::Compacted { .. }) => return Ok(None),
@@ -119,7 +119,7 @@ impl<P: Primitives> Registry<P> {
     /// markers in one transaction, so pass at most [`KEYS_PER_READ`] services.
     async fn find_changing_projections<'a>(&self, services: &[&'a str]) -> Result<Vec<&'a str>, Failure> {
         debug_assert!(services.len() <= KEYS_PER_READ);
-        let keys = services.iter().map(|service| self.keys.service_key(ServiceKey::Projecting, service));
+        let keys = services.iter().map(|service| keys::service_key(ServiceKey::Projecting, service));
         let markers = Reads::default().keys(keys).run(&self.primitives, Freshness::Linearizable).await?;
 
         let changing = services.iter().zip(markers.into_singles()).filter(|(_, marker)| marker.is_some());

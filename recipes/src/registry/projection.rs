@@ -15,7 +15,7 @@ use tenure_proto::tenure::v1::{Endpoint, InstanceRecord, Projection};
 use super::instance;
 use super::instance::StoredInstance;
 use crate::check;
-use crate::key::{Root, escape};
+use crate::key::{ROOT, escape};
 use crate::refusal::{Reason, Refusal};
 use crate::step::Step;
 
@@ -114,7 +114,7 @@ pub fn overlap(left: &Projection, right: &Projection) -> bool {
 }
 
 /// Validates each projection, and that none overlaps another one or the reserved prefix.
-pub fn validate(projections: &[Projection], root: &Root) -> Result<(), Refusal> {
+pub fn validate(projections: &[Projection]) -> Result<(), Refusal> {
     if projections.len() > PROJECTIONS_MAX {
         let count = projections.len();
         return Err(invalid(format!("at most {PROJECTIONS_MAX} projections are allowed, got {count}")));
@@ -134,9 +134,9 @@ pub fn validate(projections: &[Projection], root: &Root) -> Result<(), Refusal> 
         }
 
         let prefix = prefix(projection).unwrap_or_default();
-        if prefix.starts_with(root.as_bytes()) || root.as_bytes().starts_with(&prefix) {
+        if prefix.starts_with(ROOT.as_bytes()) || ROOT.as_bytes().starts_with(&prefix) {
             let prefix = String::from_utf8_lossy(&prefix);
-            let root = String::from_utf8_lossy(root.as_bytes());
+            let root = String::from_utf8_lossy(ROOT.as_bytes());
             return Err(invalid(format!(
                 "projection prefix {prefix:?} overlaps the reserved prefix {root:?}; choose another prefix"
             )));
@@ -336,8 +336,7 @@ mod tests {
 
     #[test]
     fn validation_rejects_malformed_and_overlapping_prefixes() {
-        let root = Root::server();
-        let refused = |projections: &[Projection]| validate(projections, &root).is_err();
+        let refused = |projections: &[Projection]| validate(projections).is_err();
 
         for target in ["", "a/", "/_tenure", "/_tenure/registry/web/instance", "a\n", &"x".repeat(257)] {
             assert!(refused(&[naming_projection(target)]), "{target:?}");

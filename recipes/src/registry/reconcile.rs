@@ -9,7 +9,7 @@ use tenure_proto::tenure::v1::{InstanceRecord, Protection};
 use super::departures::last_heard_unix_ms;
 use super::instance::{StoredInstance, add_failures, is_routable};
 use super::inventory::Inventory;
-use super::keys::{InstanceKey, ParsedKey, ServiceKey};
+use super::keys::{self, InstanceKey, ParsedKey, ServiceKey};
 use super::lookup::{LATEST, Scan};
 use super::loss::{ServiceCounts, is_mass_loss};
 use super::policy::Policy;
@@ -60,7 +60,7 @@ impl<P: Primitives> Registry<P> {
     pub async fn reconcile_after(&self, service: &str, keys: &[impl AsRef<[u8]>]) -> Result<(), Failure> {
         let mut ids = Vec::new();
         for key in keys {
-            match self.keys.parse(key.as_ref()) {
+            match keys::parse(key.as_ref()) {
                 Some(ParsedKey::Instance { id, .. }) => ids.push(id),
                 Some(ParsedKey::Service { .. }) => return self.reconcile(service).await,
                 None => {}
@@ -98,8 +98,8 @@ impl<P: Primitives> Registry<P> {
     /// missed changes.
     pub async fn reconcile_all(&self) -> Result<(), Failure> {
         let mut services = Vec::new();
-        let policies = self.keys.policies("");
-        let collect = |kv: KeyValue| services.extend(self.keys.parse_policy_key(&kv.key));
+        let policies = keys::policies("");
+        let collect = |kv: KeyValue| services.extend(keys::parse_policy_key(&kv.key));
         self.scan(&policies, LATEST, Freshness::Linearizable, Scan::KeysOnly, collect).await?;
 
         for service in services {
@@ -190,14 +190,14 @@ impl<P: Primitives> Registry<P> {
         let mut step = Step::default();
         step.require_unchanged(protection.key.clone(), protection.mod_revision);
         step.delete(protection.key.clone());
-        step.delete(self.keys.service_key(ServiceKey::ProtectionTimer, service));
+        step.delete(keys::service_key(ServiceKey::ProtectionTimer, service));
         step.commit(&self.primitives).await?;
         Ok(true)
     }
 
     /// Reads a service's policy and fills in the defaults.
     async fn read_effective_policy(&self, service: &str) -> Result<Policy, Failure> {
-        let (_, [policy_kv]) = read_keys(&self.primitives, [&self.keys.policy(service)]).await?;
+        let (_, [policy_kv]) = read_keys(&self.primitives, [&keys::policy(service)]).await?;
         Ok(Policy::from_stored(policy_kv.as_ref()))
     }
 
@@ -221,8 +221,8 @@ impl<P: Primitives> Registry<P> {
             alive: 0,
         };
 
-        let protection = self.keys.service_key(ServiceKey::Protection, service);
-        let timer = self.keys.service_key(ServiceKey::ProtectionTimer, service);
+        let protection = keys::service_key(ServiceKey::Protection, service);
+        let timer = keys::service_key(ServiceKey::ProtectionTimer, service);
         let mut step = Step::default();
         step.require_absent(protection.clone());
         step.put(protection, &value, NO_LEASE);
@@ -269,11 +269,11 @@ impl<P: Primitives> Registry<P> {
         action: Rewrite,
         leases: Leases,
     ) -> Result<(), Failure> {
-        let keys = ids.iter().map(|id| self.keys.instance_key(InstanceKey::Instance, service, id));
+        let keys = ids.iter().map(|id| keys::instance_key(InstanceKey::Instance, service, id));
         let found = Reads::default().keys(keys).run(&self.primitives, Freshness::Linearizable).await?;
 
         // The action is valid only if the protection has not started or ended since the decision.
-        let protection = self.keys.service_key(ServiceKey::Protection, service);
+        let protection = keys::service_key(ServiceKey::Protection, service);
         let mut step = Step::default();
         match action {
             Rewrite::Lost => step.require_absent(protection),
@@ -321,7 +321,7 @@ impl<P: Primitives> Registry<P> {
         leases: Leases,
     ) {
         let registration = stored.registration();
-        let key = |kind| self.keys.instance_key(kind, &registration.service, &registration.id);
+        let key = |kind| keys::instance_key(kind, &registration.service, &registration.id);
         step.require_absent(key(InstanceKey::Alive));
         projection::replace_record(step, stored, record, leases.retention);
 

@@ -11,7 +11,7 @@ use tenure_proto::tenure::v1::{
 
 use super::instance::{self, StoredInstance};
 use super::instance_state::InstanceState;
-use super::keys::InstanceKey;
+use super::keys::{self, InstanceKey};
 use super::policy::{self, Policy};
 use super::{Attempts, Registry, response_header};
 use super::{host_drains, remote};
@@ -78,7 +78,7 @@ impl<P: Primitives> Registry<P> {
     /// Makes one attempt to register the instance.
     async fn try_register(&self, call: &mut Call<'_>) -> Result<Attempt<RegisterResponse>, Error> {
         let Call { request, registration, .. } = *call;
-        let host_keys = host_drains::keys_for(self.keys.root(), registration);
+        let host_keys = host_drains::keys_for(registration);
         let state = self.read_instance_state(&registration.service, &registration.id, host_keys).await?;
         let requested_ttl_s = effective_ttl_s(registration, state.policy.as_ref())?;
         let keeps_lease = match decide(&state, request, registration, requested_ttl_s) {
@@ -274,8 +274,8 @@ impl<P: Primitives> Registry<P> {
         record: &InstanceRecord,
         keeps_lease: bool,
     ) -> Step {
-        let key = |kind| self.keys.instance_key(kind, &registration.service, &registration.id);
-        let policy = self.keys.policy(&registration.service);
+        let key = |kind| keys::instance_key(kind, &registration.service, &registration.id);
+        let policy = keys::policy(&registration.service);
         let mut step = Step::default();
         step.require_as_read(policy.clone(), state.policy.as_ref());
         step.require_as_read(key(InstanceKey::Instance), state.stored.as_ref().map(|stored| &stored.kv));

@@ -9,7 +9,7 @@ use tenure_proto::tenure::v1::health_check::Question;
 use tenure_proto::tenure::v1::{HealthCheck, Registration, ServicePolicy};
 
 use super::Registry;
-use super::keys::Keys;
+use super::keys;
 use super::lookup::{LATEST, Scan};
 use super::policy;
 use crate::primitives::{Changes, Failure, Primitives};
@@ -144,7 +144,6 @@ fn is_path(path: &str) -> bool {
 
 /// The policies of all services that have a check, followed as they change.
 pub struct CheckedServices<P: Primitives> {
-    keys: Keys,
     policies: BTreeMap<String, ServicePolicy>,
     changes: P::Changes,
 }
@@ -152,15 +151,15 @@ pub struct CheckedServices<P: Primitives> {
 impl<P: Primitives> Registry<P> {
     /// Reads the policies that have a health check, and watches for changes.
     pub async fn checked_services(&self) -> Result<CheckedServices<P>, Failure> {
-        let range = self.keys.policies("");
+        let range = keys::policies("");
         let mut policies = BTreeMap::new();
         let collect = |kv| {
-            apply_event(&mut policies, &self.keys, &kv, EventType::Put);
+            apply_event(&mut policies, &kv, EventType::Put);
         };
         let revision = self.scan(&range, LATEST, Freshness::Linearizable, Scan::WithValues, collect).await?;
 
         let changes = self.primitives.watch(range.0, range.1, revision + 1).await?;
-        Ok(CheckedServices { keys: self.keys.clone(), policies, changes })
+        Ok(CheckedServices { policies, changes })
     }
 }
 
@@ -176,7 +175,7 @@ impl<P: Primitives> CheckedServices<P> {
         while !has_changed {
             for event in &self.changes.next().await?.events {
                 if let Some(kv) = &event.kv {
-                    has_changed |= apply_event(&mut self.policies, &self.keys, kv, event.r#type());
+                    has_changed |= apply_event(&mut self.policies, kv, event.r#type());
                 }
             }
         }
@@ -186,13 +185,8 @@ impl<P: Primitives> CheckedServices<P> {
 
 /// Applies a policy event to `policies`, keeping only the services that have a health check.
 /// Returns whether the event concerns such a service.
-fn apply_event(
-    policies: &mut BTreeMap<String, ServicePolicy>,
-    keys: &Keys,
-    kv: &KeyValue,
-    event_type: EventType,
-) -> bool {
-    let Some(service) = keys.parse_policy_key(&kv.key) else { return false };
+fn apply_event(policies: &mut BTreeMap<String, ServicePolicy>, kv: &KeyValue, event_type: EventType) -> bool {
+    let Some(service) = keys::parse_policy_key(&kv.key) else { return false };
     let policy = policy::decode(Some(kv));
     if event_type == EventType::Put && policy.check.is_some() {
         policies.insert(service, policy);

@@ -11,7 +11,7 @@ use tenure_proto::tenure::v1::{HostDrain, InstanceRecord, Registration};
 use super::host_drains::host_drain_range;
 use super::hosts::{HostIndex, host_names};
 use super::instance::StoredInstance;
-use super::keys::{InstanceKey, ParsedKey, Range};
+use super::keys::{self, InstanceKey, ParsedKey, Range};
 use super::lookup::{LATEST, Scan};
 use super::{Attempts, Registry, validate};
 use crate::check;
@@ -24,10 +24,10 @@ impl<P: Primitives> Registry<P> {
     /// Deletes all keys of a service, unless it has an instance that is not lost.
     pub async fn retire_service(&self, service: &str) -> Result<Outcome, Error> {
         validate::service(service)?;
-        let range = self.keys.service(service);
-        let policy = self.keys.policy(service);
-        let losses = self.keys.losses(service);
-        let departures = self.keys.departures(service);
+        let range = keys::service(service);
+        let policy = keys::policy(service);
+        let losses = keys::losses(service);
+        let departures = keys::departures(service);
 
         let mut attempts = Attempts::default();
         loop {
@@ -86,7 +86,7 @@ impl<P: Primitives> Registry<P> {
     async fn plan_host_removal(&self, host: &str) -> Result<Option<Vec<Step>>, Failure> {
         let mut index = HostIndex::default();
         let mut instances = Vec::new();
-        for (range, is_departure) in [(self.keys.services(""), false), (self.keys.all_departures(""), true)] {
+        for (range, is_departure) in [(keys::services(""), false), (keys::all_departures(""), true)] {
             let visit = |kv: KeyValue| {
                 let kv = Some(kv).filter(|kv| is_departure || self.is_record(kv));
                 let Some(stored) = kv.and_then(StoredInstance::decode) else { return };
@@ -132,7 +132,7 @@ impl<P: Primitives> Registry<P> {
     /// Deletes the selected kept drains, and returns whether there were any.
     async fn delete_host_drains(&self, is_selected: impl Fn(HostDrain) -> bool) -> Result<bool, Failure> {
         let mut drains = Vec::new();
-        self.visit(&host_drain_range(self.keys.root()), |kv| drains.push(kv)).await?;
+        self.visit(&host_drain_range(), |kv| drains.push(kv)).await?;
         drains.retain(|kv| HostDrain::decode(kv.value.clone()).is_ok_and(&is_selected));
 
         for kv in &drains {
@@ -148,6 +148,6 @@ impl<P: Primitives> Registry<P> {
     }
 
     fn is_record(&self, kv: &KeyValue) -> bool {
-        matches!(self.keys.parse(&kv.key), Some(ParsedKey::Instance { kind: InstanceKey::Instance, .. }))
+        matches!(keys::parse(&kv.key), Some(ParsedKey::Instance { kind: InstanceKey::Instance, .. }))
     }
 }

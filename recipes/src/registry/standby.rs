@@ -10,7 +10,7 @@ use tenure_proto::registry::traffic_shares;
 use tenure_proto::tenure::v1::{InstanceRecord, Projection};
 
 use super::instance::{StoredInstance, weight};
-use super::keys::ServiceKey;
+use super::keys::{self, ServiceKey};
 use super::lookup::{LATEST, Scan};
 use super::projection::{self, PROJECTIONS_MAX, projected_keys};
 use super::{Registry, policy};
@@ -25,15 +25,15 @@ impl<P: Primitives> Registry<P> {
     /// Adds the marker to a step that writes `record`, if that instance needs it.
     pub(super) fn mark_standby(&self, step: &mut Step, service: &str, record: &InstanceRecord) {
         if is_standby(record) {
-            step.touch(self.keys.service_key(ServiceKey::Standby, service), NO_LEASE);
+            step.touch(keys::service_key(ServiceKey::Standby, service), NO_LEASE);
         }
     }
 
     /// Makes the projected keys follow the traffic rule, and creates or deletes the marker.
     pub(super) async fn project_standby(&self, service: &str) -> Result<(), Failure> {
-        let marker_key = self.keys.service_key(ServiceKey::Standby, service);
+        let marker_key = keys::service_key(ServiceKey::Standby, service);
         let (_, [policy_kv, marker]) =
-            read_keys(&self.primitives, [&self.keys.policy(service), &marker_key]).await?;
+            read_keys(&self.primitives, [&keys::policy(service), &marker_key]).await?;
         let projections = policy::decode(policy_kv.as_ref()).projections;
         if projections.is_empty() && marker.is_none() {
             return Ok(());
@@ -41,7 +41,7 @@ impl<P: Primitives> Registry<P> {
 
         let mut instances = Vec::new();
         let collect = |kv| instances.extend(StoredInstance::decode(kv));
-        let range = self.keys.instances(service);
+        let range = keys::instances(service);
         let revision = match self
             .scan(&range, LATEST, Freshness::Linearizable, Scan::WithValues, collect)
             .await

@@ -11,7 +11,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::RevocationRecord;
 
-use crate::key::{Root, hexadecimal};
+use crate::key::{ROOT, hexadecimal};
 use crate::numbers::{HasSession, HasToken, SessionId, Token};
 use crate::planted::{self, Bug};
 use crate::primitives::{Failure, NO_LEASE, Primitives, grant_timer_lease};
@@ -88,47 +88,40 @@ impl Pending {
 
 /// Adds the revocation record and a notice for the holder to `step`. The caller must write the
 /// barrier key without a lease, and call [`start_timers`] after the commit. `owner` is as in [`key`].
-pub(crate) fn begin(step: &mut Step, root: &Root, record: &RevocationRecord, owner: Option<&str>) {
+pub(crate) fn begin(step: &mut Step, record: &RevocationRecord, owner: Option<&str>) {
     let name = record.revocation.as_ref().map_or("", |revocation| &revocation.name);
-    step.put(key(root, record.session(), record.acquisition_id, name, owner), record, NO_LEASE);
-    super::notify(step, root, record.session());
+    step.put(key(record.session(), record.acquisition_id, name, owner), record, NO_LEASE);
+    super::notify(step, record.session());
 
     if let Some(revocation) = &record.revocation {
-        let mark = mark_key(root, record.session(), record.acquisition_id, revocation.token(), name);
+        let mark = mark_key(record.session(), record.acquisition_id, revocation.token(), name);
         step.touch(mark, record.session().lease());
     }
 }
 
-fn mark_key(root: &Root, session: SessionId, acquisition_id: i64, token: Token, name: &str) -> Vec<u8> {
+fn mark_key(session: SessionId, acquisition_id: i64, token: Token, name: &str) -> Vec<u8> {
     let [session, id, token] = [session.0, acquisition_id, token.0].map(hexadecimal);
-    root.key(&[super::NOTICE, &session, &id, &token, name])
+    ROOT.key(&[super::NOTICE, &session, &id, &token, name])
 }
 
 /// Returns the key range of an acquisition's marks.
-pub(crate) fn marks_of(root: &Root, session: SessionId, acquisition_id: i64) -> (Vec<u8>, Vec<u8>) {
-    root.below(&[super::NOTICE, session.segment().as_str(), &hexadecimal(acquisition_id)])
+pub(crate) fn marks_of(session: SessionId, acquisition_id: i64) -> (Vec<u8>, Vec<u8>) {
+    ROOT.below(&[super::NOTICE, session.segment().as_str(), &hexadecimal(acquisition_id)])
 }
 
 /// Returns the key of a record. `owner` is a lock holder's id, which tells apart the grants that have
 /// no acquisition id.
-pub(crate) fn key(
-    root: &Root,
-    session: SessionId,
-    acquisition_id: i64,
-    name: &str,
-    owner: Option<&str>,
-) -> Vec<u8> {
+pub(crate) fn key(session: SessionId, acquisition_id: i64, name: &str, owner: Option<&str>) -> Vec<u8> {
     let (session, id) = (session.segment(), hexadecimal(acquisition_id));
     let mut segments = vec![KIND, session.as_str(), &id, name];
     segments.extend(owner.filter(|_| acquisition_id == 0));
-    root.key(&segments)
+    ROOT.key(&segments)
 }
 
 /// Acknowledges the revocation of the grant with this token and no acquisition id. `owner` is as in
 /// [`key`]. Returns whether there was one; the caller must then run the transitions that are due.
 pub(crate) async fn acknowledge<P: Primitives>(
     primitives: &P,
-    root: &Root,
     session: SessionId,
     name: &str,
     owner: Option<&str>,
@@ -139,9 +132,7 @@ pub(crate) async fn acknowledge<P: Primitives>(
 
     // The start of the timer changes the record, so read until it is gone.
     for attempt in 0..ATTEMPTS_MAX {
-        let reads = Reads::default()
-            .key(key(root, session, 0, name, owner))
-            .key(mark_key(root, session, 0, token, name));
+        let reads = Reads::default().key(key(session, 0, name, owner)).key(mark_key(session, 0, token, name));
         let mut found = reads.run(primitives, Freshness::Linearizable).await?;
 
         let mut step = Step::default();
@@ -164,48 +155,45 @@ pub(crate) async fn acknowledge<P: Primitives>(
 /// no report, and otherwise one of a grant without an acquisition id.
 pub async fn is_untold<P: Primitives>(
     primitives: &P,
-    root: &Root,
     session: SessionId,
     has_report: bool,
 ) -> Result<bool, Failure> {
     let (records, marks) = if has_report {
-        (range_of(root, session, 0), marks_of(root, session, 0))
+        (range_of(session, 0), marks_of(session, 0))
     } else {
-        (range(root, session), root.below(&[super::NOTICE, session.segment().as_str()]))
+        (range(session), ROOT.below(&[super::NOTICE, session.segment().as_str()]))
     };
     let found = Reads::default().count(records).count(marks).run(primitives, Freshness::Linearizable).await?;
     Ok(found.counts.iter().any(|count| *count > 0) && !planted::is(Bug::SilentRenewal))
 }
 
-fn range_of(root: &Root, session: SessionId, acquisition_id: i64) -> (Vec<u8>, Vec<u8>) {
-    root.below(&[KIND, session.segment().as_str(), &hexadecimal(acquisition_id)])
+fn range_of(session: SessionId, acquisition_id: i64) -> (Vec<u8>, Vec<u8>) {
+    ROOT.below(&[KIND, session.segment().as_str(), &hexadecimal(acquisition_id)])
 }
 
 /// Returns the key range of a session's records.
-pub(crate) fn range(root: &Root, session: SessionId) -> (Vec<u8>, Vec<u8>) {
-    root.below(&[KIND, session.segment().as_str()])
+pub(crate) fn range(session: SessionId) -> (Vec<u8>, Vec<u8>) {
+    ROOT.below(&[KIND, session.segment().as_str()])
 }
 
 /// Returns the revocations of a session. Linearizable.
 pub(crate) async fn pending<P: Primitives>(
     primitives: &P,
-    root: &Root,
     session: SessionId,
 ) -> Result<Vec<Pending>, Failure> {
     let all_ids = None;
-    pending_of(primitives, root, session, all_ids).await
+    pending_of(primitives, session, all_ids).await
 }
 
 /// Returns the revocations of a session's acquisitions with these `ids`, or else of all. The
 /// records of each acquisition are read linearizably.
 pub(crate) async fn pending_of<P: Primitives>(
     primitives: &P,
-    root: &Root,
     session: SessionId,
     ids: Option<&BTreeSet<i64>>,
 ) -> Result<Vec<Pending>, Failure> {
-    let range_of = |id: &i64| range_of(root, session, *id);
-    let ranges = ids.map_or_else(|| vec![range(root, session)], |ids| ids.iter().map(range_of).collect());
+    let range_of = |id: &i64| range_of(session, *id);
+    let ranges = ids.map_or_else(|| vec![range(session)], |ids| ids.iter().map(range_of).collect());
 
     let mut records = Vec::new();
     let mut freshness = Freshness::Linearizable;
@@ -219,30 +207,25 @@ pub(crate) async fn pending_of<P: Primitives>(
 }
 
 /// Returns the acquisition id in the key of a record.
-pub fn acquisition_id(root: &Root, key: &[u8]) -> Option<i64> {
-    i64::from_str_radix(root.segments(key)?.get(2)?, 16).ok()
+pub fn acquisition_id(key: &[u8]) -> Option<i64> {
+    i64::from_str_radix(ROOT.segments(key)?.get(2)?, 16).ok()
 }
 
 /// Starts a timer for each of the session's revocations that has none. The timers last for the
 /// session's remaining TTL. Safe to call at any time by any process.
-pub async fn start_timers<P: Primitives>(
-    primitives: &P,
-    root: &Root,
-    session: SessionId,
-) -> Result<(), Failure> {
+pub async fn start_timers<P: Primitives>(primitives: &P, session: SessionId) -> Result<(), Failure> {
     let all_ids = None;
-    start_timers_of(primitives, root, session, all_ids).await
+    start_timers_of(primitives, session, all_ids).await
 }
 
 /// Runs [`start_timers`] for the acquisitions with these `ids`, or else for all.
 pub async fn start_timers_of<P: Primitives>(
     primitives: &P,
-    root: &Root,
     session: SessionId,
     ids: Option<&BTreeSet<i64>>,
 ) -> Result<(), Failure> {
     for _ in 0..ATTEMPTS_MAX {
-        let mut untimed = pending_of(primitives, root, session, ids).await?;
+        let mut untimed = pending_of(primitives, session, ids).await?;
         untimed.retain(|pending| pending.stored.lease == NO_LEASE);
         if untimed.is_empty() {
             return Ok(());
@@ -267,12 +250,8 @@ pub(crate) async fn max_wait_s<P: Primitives>(primitives: &P, keys: &[KeyValue])
 }
 
 /// Returns the seconds for which a session's revocations may still block successors.
-pub async fn session_wait_s<P: Primitives>(
-    primitives: &P,
-    root: &Root,
-    session: SessionId,
-) -> Result<i64, Failure> {
-    let pending = pending(primitives, root, session).await?;
+pub async fn session_wait_s<P: Primitives>(primitives: &P, session: SessionId) -> Result<i64, Failure> {
+    let pending = pending(primitives, session).await?;
     let blocking = pending.into_iter().filter(|pending| !pending.record.barrier.is_empty());
     let keys: Vec<KeyValue> = blocking.map(|pending| pending.stored).collect();
     max_wait_s(primitives, &keys).await

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use crate::key::{Hexadecimal, Root};
+use crate::key::{Hexadecimal, ROOT};
 use crate::numbers::SessionId;
 use crate::planted::{self, Bug};
 use crate::primitives::{Failure, Primitives, has_space};
@@ -30,9 +30,9 @@ pub struct SlotKeys {
 }
 
 impl SlotKeys {
-    pub fn new(root: &Root, session: SessionId, id: i64) -> Result<SlotKeys, Refusal> {
-        let slot = (id != 0).then(|| check_id(id).map(|()| key(root, session, id).into())).transpose()?;
-        Ok(SlotKeys { session, id, slot, session_end: session::ended_key(root, session).into() })
+    pub fn new(session: SessionId, id: i64) -> Result<SlotKeys, Refusal> {
+        let slot = (id != 0).then(|| check_id(id).map(|()| key(session, id).into())).transpose()?;
+        Ok(SlotKeys { session, id, slot, session_end: session::ended_key(session).into() })
     }
 
     /// Adds the keys to a larger read.
@@ -65,12 +65,11 @@ impl Slot {
     /// Reads the slot of an acquisition id. A slot stores the greatest id used in it so far.
     pub async fn read<P: Primitives>(
         primitives: &P,
-        root: &Root,
         session: SessionId,
         id: i64,
         freshness: Freshness,
     ) -> Result<Slot, Error> {
-        let keys = SlotKeys::new(root, session, id)?;
+        let keys = SlotKeys::new(session, id)?;
         let mut found = keys.add_to(Reads::default()).run(primitives, freshness).await?;
         Ok(keys.take(&mut found)?)
     }
@@ -108,16 +107,11 @@ pub fn check_id(id: i64) -> Result<(), Refusal> {
 
 /// Marks an acquisition id as used, so that a delayed request with that id cannot start an
 /// acquisition.
-pub async fn retire<P: Primitives>(
-    primitives: &P,
-    root: &Root,
-    session: SessionId,
-    id: i64,
-) -> Result<(), Error> {
+pub async fn retire<P: Primitives>(primitives: &P, session: SessionId, id: i64) -> Result<(), Error> {
     // A stale read only makes the write conflict, so try this member's state first.
     let mut freshness = Freshness::Serializable;
     for _ in 0..ATTEMPTS_MAX {
-        let slot = Slot::read(primitives, root, session, id, freshness).await?;
+        let slot = Slot::read(primitives, session, id, freshness).await?;
         if slot.check_unused().is_err() {
             return Ok(());
         }
@@ -143,7 +137,7 @@ pub async fn retire<P: Primitives>(
 }
 
 /// Returns the key of an acquisition id's slot. The high bits of the id are the slot number.
-fn key(root: &Root, session: SessionId, id: i64) -> Vec<u8> {
+fn key(session: SessionId, id: i64) -> Vec<u8> {
     debug_assert!((1..=ID_MAX).contains(&id));
-    root.key(&["slot", session.segment().as_str(), Hexadecimal::of(id >> SEQUENCE_BITS).as_str()])
+    ROOT.key(&["slot", session.segment().as_str(), Hexadecimal::of(id >> SEQUENCE_BITS).as_str()])
 }

@@ -9,14 +9,14 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use tenure_proto::etcdserverpb::DeleteRangeRequest;
 use tenure_recipes::etcd::election::{self, Observer};
-use tenure_recipes::etcd::line::{self, QueuePlace, Turn};
+use tenure_recipes::etcd::line::{self, QueuePlace, Waited};
 use tenure_recipes::etcd::lock;
 use tenure_recipes::{Failure, Primitives};
 use tenure_state::LeaseId;
 
 use crate::support::{Fault, Store, TaskHandle, Tasks, run};
 
-type Waiter = TaskHandle<Result<(QueuePlace, Turn), Failure>>;
+type Waiter = TaskHandle<Result<(QueuePlace, Waited), Failure>>;
 
 fn grant(store: &Store, lease: i64) {
     let store = store.clone();
@@ -41,7 +41,7 @@ fn enqueue(store: &Store, tasks: &mut Tasks, lease: i64) -> Waiter {
 
 fn expect_front(waiter: &Waiter) -> QueuePlace {
     match waiter.done() {
-        Ok((entry, Turn::Front { .. })) => entry,
+        Ok((entry, Waited::Front { .. })) => entry,
         other => panic!("{other:?}"),
     }
 }
@@ -94,7 +94,7 @@ fn waiter_is_notified_when_its_lease_expires() {
 
     store.expire(2);
     tasks.settle();
-    assert_eq!(waiters[1].done().unwrap().1, Turn::Gone);
+    assert_eq!(waiters[1].done().unwrap().1, Waited::Gone);
     assert!(!waiters[2].is_done(), "the next waiter must still wait");
 
     unlock(&store, expect_front(&waiters[0]).key);
@@ -118,7 +118,7 @@ fn waiter_deleted_with_predecessor_gets_no_lock() {
     tasks.settle();
 
     expect_front(&first);
-    assert_eq!(second.done().unwrap().1, Turn::Gone);
+    assert_eq!(second.done().unwrap().1, Waited::Gone);
 }
 
 #[test]
@@ -167,7 +167,7 @@ fn waiters_survive_compaction() {
     store.compact(store.revision());
     tasks.settle();
 
-    assert_eq!(waiters[1].done().unwrap().1, Turn::Gone);
+    assert_eq!(waiters[1].done().unwrap().1, Waited::Gone);
     expect_front(&waiters[2]);
 }
 
@@ -313,7 +313,7 @@ fn check_queue_matches_keys(steps: Vec<Step>) {
                 tasks.settle();
                 waiting.retain(|waiting| match waiting.result() {
                     None => true,
-                    Some(Ok((entry, Turn::Front { revision }))) => {
+                    Some(Ok((entry, Waited::Front { revision }))) => {
                         assert!(revision >= entry.create_revision);
                         if entry.fresh {
                             granted.push(entry.create_revision);
@@ -327,7 +327,7 @@ fn check_queue_matches_keys(steps: Vec<Step>) {
                         }
                         false
                     }
-                    Some(Ok((_, Turn::Gone)) | Err(Failure::LeaseUnknown)) => false,
+                    Some(Ok((_, Waited::Gone)) | Err(Failure::LeaseUnknown)) => false,
                     Some(Err(failure)) => panic!("{failure}"),
                 });
 

@@ -7,7 +7,7 @@ use tenure_proto::etcdserverpb::request_op::Request;
 use tenure_proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
 use tenure_proto::tenure::v1::{Ended, ended::How};
 use tenure_recipes::session::{self, OpenRequest, Opened};
-use tenure_recipes::{Changes, Error, Primitives, Reason, Root};
+use tenure_recipes::{Changes, Error, Primitives, ROOT, Reason, SessionId};
 
 use crate::support::{Fault, Store, Tasks, run};
 
@@ -19,7 +19,7 @@ fn open_request(client_key: &str) -> OpenRequest {
 fn open(store: &Store, lease_id: i64, client_key: &str) -> Result<Opened, Error> {
     let store = store.clone();
     let request = open_request(client_key);
-    run(async move { session::open(&store, &Root::server(), lease_id, &request).await })
+    run(async move { session::open(&store, lease_id, &request).await })
 }
 
 /// Attaches a key to a session, as a lock does.
@@ -96,9 +96,7 @@ fn invalid_open_requests_are_rejected() {
     let store = Store::default();
     let reject_reason = |request: OpenRequest| {
         let store = store.clone();
-        refusal_reason(
-            run(async move { session::open(&store, &Root::server(), 7, &request).await }).unwrap_err(),
-        )
+        refusal_reason(run(async move { session::open(&store, 7, &request).await }).unwrap_err())
     };
 
     assert_eq!(reject_reason(OpenRequest { ttl_s: 0, ..open_request("") }), Reason::TtlOutOfRange);
@@ -131,19 +129,17 @@ fn renewal_succeeds_after_lost_responses() {
 fn kill_reason_is_readable_when_keys_are_deleted() {
     for fault in [None, Some(Fault::ReplyLost), Some(Fault::RequestLost)] {
         let store = Store::default();
-        let root = Root::server();
         open(&store, 11, "").unwrap();
         attach_key(&store, "/_tenure/lock/a/h", 11);
 
         let mut tasks = Tasks::default();
         let observer = {
             let store = store.clone();
-            let root = root.clone();
             let from = store.revision() + 1;
             tasks.start(async move {
                 let mut changes = store.watch(b"/_tenure/lock/a/h".to_vec(), Vec::new(), from).await.unwrap();
                 changes.next().await.unwrap();
-                session::ended(&store, &root, 11).await.unwrap().unwrap()
+                session::ended(&store, SessionId(11)).await.unwrap().unwrap()
             })
         };
         tasks.settle();
@@ -154,9 +150,7 @@ fn kill_reason_is_readable_when_keys_are_deleted() {
         let client = store.clone();
         let record =
             Ended { session: 11, reason: "host is dead".into(), by: "ops".into(), ..Ended::default() };
-        let killed = run(async move {
-            tenure_recipes::acquisitions::kill(&client, &Root::server(), 99, &record).await
-        });
+        let killed = run(async move { tenure_recipes::acquisitions::kill(&client, 99, &record).await });
         assert_eq!(killed, Ok(true));
 
         tasks.settle();
@@ -168,22 +162,19 @@ fn kill_reason_is_readable_when_keys_are_deleted() {
 #[test]
 fn session_keeps_first_end_reason_until_record_expires() {
     let store = Store::default();
-    let root = Root::server();
     open(&store, 11, "").unwrap();
 
     let client = store.clone();
     let (closed, killed) = run(async move {
-        let root = Root::server();
-        let closed = session::close(&client, &root, 98, 11, 7).await;
+        let closed = session::close(&client, 98, SessionId(11), 7).await;
         let record = Ended { session: 11, reason: "too late".into(), ..Ended::default() };
-        (closed, tenure_recipes::acquisitions::kill(&client, &root, 99, &record).await)
+        (closed, tenure_recipes::acquisitions::kill(&client, 99, &record).await)
     });
     assert_eq!((closed, killed), (Ok(true), Ok(false)));
 
     let end_reason = |store: &Store| {
         let store = store.clone();
-        let root = root.clone();
-        run(async move { session::ended(&store, &root, 11).await }).unwrap().map(|ended| ended.how())
+        run(async move { session::ended(&store, SessionId(11)).await }).unwrap().map(|ended| ended.how())
     };
     assert_eq!(end_reason(&store), Some(How::Closed));
 
@@ -201,8 +192,8 @@ fn sessions_are_listed_in_pages() {
     let page = |after, limit| {
         let store = store.clone();
         let (sessions, next, _) =
-            run(async move { session::list(&store, &Root::server(), after, limit).await }).unwrap();
-        (sessions.iter().map(|session| session.id).collect::<Vec<_>>(), next)
+            run(async move { session::list(&store, SessionId(after), limit).await }).unwrap();
+        (sessions.iter().map(|session| session.id).collect::<Vec<_>>(), next.0)
     };
 
     assert_eq!(page(0, 2), (vec![1, 2], 2));
@@ -213,11 +204,10 @@ fn sessions_are_listed_in_pages() {
 
 #[test]
 fn session_resource_is_parsed_from_key() {
-    let root = Root::server();
-    let resource = session::belonging(&root, root.key(&["lock", "jobs/nightly", "h", "1"]).into()).unwrap();
+    let resource = session::belonging(ROOT.key(&["lock", "jobs/nightly", "h", "1"]).into()).unwrap();
     assert_eq!((&*resource.kind, &*resource.name), ("lock", "jobs/nightly"));
     assert_eq!(resource.role, ["h", "1"]);
-    assert_eq!(session::belonging(&root, root.key(&["session", &session::hex(7)]).into()), None);
-    assert_eq!(session::belonging(&root, "elsewhere".into()).unwrap().kind, "");
-    assert_eq!(session::from_hex(&session::hex(-7)), Some(-7));
+    assert_eq!(session::belonging(ROOT.key(&["session", SessionId(7).segment().as_str()]).into()), None);
+    assert_eq!(session::belonging("elsewhere".into()).unwrap().kind, "");
+    assert_eq!(SessionId::from_segment(SessionId(-7).segment().as_str()), Some(SessionId(-7)));
 }

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use prost::Message;
 use tenure_proto::tenure::v1::{Health, InstanceRecord};
 
-use tenure_recipes::key::Root;
 use tenure_recipes::layout::{ElectionKey, InstanceKey, InternalKey, LockKey, RegistryKey, ServiceKey};
 
 /// All counts at one moment.
@@ -101,8 +100,8 @@ impl State {
 }
 
 /// A count in progress. Receives all keys below the root in order.
+#[derive(Default)]
 pub struct CensusBuilder {
-    root: Root,
     census: Census,
     /// The lock whose queue is being counted, and its length so far.
     lock: String,
@@ -113,21 +112,10 @@ pub struct CensusBuilder {
 }
 
 impl CensusBuilder {
-    pub fn new(root: Root) -> CensusBuilder {
-        CensusBuilder {
-            root,
-            census: Census::default(),
-            lock: String::new(),
-            queue_length: 0,
-            service: String::new(),
-            alive: BTreeSet::new(),
-        }
-    }
-
     /// Counts the next key. `value` is called only where the value matters; a missing value counts
     /// as empty.
     pub fn add_key(&mut self, key: &[u8], value: impl FnOnce() -> Option<Bytes>) {
-        if let Some(key) = InternalKey::parse(&self.root, key) {
+        if let Some(key) = InternalKey::parse(key) {
             self.add(&key, value);
         }
     }
@@ -227,8 +215,8 @@ impl KeyEvent {
     ];
 
     /// Classifies the creation or deletion of a key; changes of a value are not events.
-    pub fn classify(root: &Root, key: &[u8], created: bool) -> Option<KeyEvent> {
-        let (on_create, on_delete) = match InternalKey::parse(root, key)? {
+    pub fn classify(key: &[u8], created: bool) -> Option<KeyEvent> {
+        let (on_create, on_delete) = match InternalKey::parse(key)? {
             InternalKey::Session => (KeyEvent::SessionOpened, Some(KeyEvent::SessionEnded)),
             InternalKey::Lock(_, LockKey::Holder { .. }) => {
                 (KeyEvent::LockGranted, Some(KeyEvent::LockEnded))
@@ -254,7 +242,7 @@ impl KeyEvent {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use tenure_recipes::SessionId;
+    use tenure_recipes::{ROOT, SessionId};
 
     use super::*;
     use tenure_recipes::lock::keys::{Keys, ORIGINAL, Owner, hexadecimal};
@@ -263,7 +251,7 @@ mod tests {
         let mut keys = keys.to_vec();
         keys.sort();
 
-        let mut builder = CensusBuilder::new(Root::server());
+        let mut builder = CensusBuilder::default();
         for (key, value) in keys {
             builder.add_key(&key, || Some(value));
         }
@@ -272,11 +260,10 @@ mod tests {
 
     #[test]
     fn waiters_are_counted_per_lock() {
-        let root = Root::server();
         let owner = |session| Owner { session: SessionId(session), id: "x".into() };
         let mut keys = Vec::new();
         for (name, waiters) in [("a", 2), ("b/c", 0), ("d", 5)] {
-            let lock = Keys::new(&root, name);
+            let lock = Keys::new(name);
             keys.push((lock.state(), Bytes::new()));
             keys.push((lock.holder(&owner(1), ORIGINAL), Bytes::new()));
             keys.extend(
@@ -290,12 +277,11 @@ mod tests {
 
     #[test]
     fn instance_without_alive_key_is_stale() {
-        let root = Root::server();
         let passing = InstanceRecord { health: Health::Passing as i32, ..Default::default() };
         let lost = InstanceRecord { lost: true, ..passing.clone() };
         let in_maintenance = InstanceRecord { maintenance: true, ..passing.clone() };
 
-        let mut keys = vec![(root.key(&["services", "web"]), Bytes::new())];
+        let mut keys = vec![(ROOT.key(&["services", "web"]), Bytes::new())];
         for (id, record, alive) in [
             ("1", &passing, true),
             ("2", &passing, false),
@@ -303,13 +289,13 @@ mod tests {
             ("4", &in_maintenance, true),
             ("5", &passing, true),
         ] {
-            keys.push((root.key(&["registry", "web", "instance", id]), record.encode_to_vec().into()));
+            keys.push((ROOT.key(&["registry", "web", "instance", id]), record.encode_to_vec().into()));
             if alive {
-                keys.push((root.key(&["registry", "web", "alive", id]), Bytes::new()));
+                keys.push((ROOT.key(&["registry", "web", "alive", id]), Bytes::new()));
             }
         }
         // An `alive` key of another service must not count.
-        keys.push((root.key(&["registry", "a", "alive", "2"]), Bytes::new()));
+        keys.push((ROOT.key(&["registry", "a", "alive", "2"]), Bytes::new()));
 
         let registry = census_of(&keys).registry;
         let count = |state: State| registry.instances[state as usize];
@@ -319,12 +305,11 @@ mod tests {
 
     #[test]
     fn key_changes_are_classified_as_events() {
-        let root = Root::server();
-        let on_create = |key: &[u8]| KeyEvent::classify(&root, key, true);
-        let on_delete = |key: &[u8]| KeyEvent::classify(&root, key, false);
-        let leader_key = root.key(&["election", "a", "term", "leader", "7"]);
-        let loss_key = root.key(&["registry", "web", "loss", "1"]);
-        let lock = Keys::new(&root, "a/b");
+        let on_create = |key: &[u8]| KeyEvent::classify(key, true);
+        let on_delete = |key: &[u8]| KeyEvent::classify(key, false);
+        let leader_key = ROOT.key(&["election", "a", "term", "leader", "7"]);
+        let loss_key = ROOT.key(&["registry", "web", "loss", "1"]);
+        let lock = Keys::new("a/b");
         let owner = Owner { session: SessionId(1), id: "x".into() };
 
         assert_eq!(on_create(&lock.holder(&owner, ORIGINAL)), Some(KeyEvent::LockGranted));

@@ -27,7 +27,6 @@ pub use forecast::Forecast;
 use locks::Locks;
 pub use refusals::Refusals;
 use services::Services;
-use tenure_recipes::key::Root;
 use tenure_recipes::layout::{
     ElectionKey, InstanceKey, InternalKey, LockKey, RegistryKey, ServiceKey, Timer,
 };
@@ -149,7 +148,6 @@ pub fn within(hours: u64) -> String {
 
 /// An examination in progress. It tolerates keys from different revisions.
 pub struct Examination {
-    root: Root,
     now_unix_ms: i64,
     census: CensusBuilder,
     departures: usize,
@@ -160,11 +158,10 @@ pub struct Examination {
 }
 
 impl Examination {
-    pub fn new(root: Root, now_unix_ms: i64) -> Examination {
+    pub fn new(now_unix_ms: i64) -> Examination {
         Examination {
-            census: CensusBuilder::new(root.clone()),
+            census: CensusBuilder::default(),
             departures: 0,
-            root,
             now_unix_ms,
             elections: Elections::default(),
             locks: Locks::default(),
@@ -187,7 +184,7 @@ impl Examination {
             }
         }
 
-        let Some(key) = InternalKey::parse(&self.root, key) else { return };
+        let Some(key) = InternalKey::parse(key) else { return };
         let value = LazyCell::new(value);
         let value = || (*value).clone();
         self.census.add(&key, value);
@@ -294,7 +291,7 @@ mod tests {
             let run = format!(
                 r#"{{"slot":1729897200,"period_s":86400,"state":"succeeded","trigger_unix_ms":{TRIGGER_MS}{settings}}}"#
             );
-            let mut examination = Examination::new(Root::server(), TRIGGER_MS + (1_440 + minutes) * 60_000);
+            let mut examination = Examination::new(TRIGGER_MS + (1_440 + minutes) * 60_000);
             examination.add_job("job", &Record::decode("job", run.as_bytes()).unwrap(), false);
             examination.finish().iter().any(|problem| problem.code == Code::JobLate)
         };
@@ -313,7 +310,7 @@ mod tests {
             let end = v1::election_term::End::Resigned.into();
             let note = "the command exited with code 1".to_owned();
             let term = v1::ElectionTerm { end, note, failed, ..Default::default() };
-            let mut examination = Examination::new(Root::server(), 0);
+            let mut examination = Examination::new(0);
             examination.add_key(b"/_tenure/election/db/term/now", || Some(term.encode_to_vec().into()));
             examination.finish().len()
         };
@@ -326,7 +323,7 @@ mod tests {
             let candidate = v1::Candidate { ineligible, ..Default::default() };
             let required_labels = required.iter().map(|name| ((*name).to_owned(), String::new())).collect();
             let policy = v1::ElectionPolicy { required_labels, ..Default::default() };
-            let mut examination = Examination::new(Root::server(), 0);
+            let mut examination = Examination::new(0);
             let key = b"/_tenure/election/db/candidate/a/0000000000000001";
             examination.add_key(key, || Some(candidate.encode_to_vec().into()));
             examination.add_key(b"/_tenure/elections/db", || Some(policy.encode_to_vec().into()));

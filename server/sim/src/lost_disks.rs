@@ -6,7 +6,7 @@ use std::thread;
 
 use tenure_proto::tenure::v1::{LockMode, LockSpec};
 use tenure_recipes::lock::{self, Acquired, LockRequest, Owner};
-use tenure_recipes::{Primitives, Root, SessionId};
+use tenure_recipes::{Primitives, SessionId};
 use tenure_state::level::{CLOCK_TOKENS, LATEST};
 use tenured::node::LocalStore;
 
@@ -168,7 +168,7 @@ async fn acquire(store: &LocalStore, name: &str) -> Option<i64> {
     let owner = Owner { session: SessionId(session), id: "owner".to_owned() };
     let request = LockRequest { locks: vec![lock], owner, ..LockRequest::default() };
     let queue = false;
-    match lock::acquire(store, &Root::server(), request, queue).await.ok()? {
+    match lock::acquire(store, request, queue).await.ok()? {
         Acquired::Granted { grants, .. } => Some(grants[0].token),
         Acquired::Queued(_) | Acquired::Busy { .. } => None,
     }

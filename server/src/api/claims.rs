@@ -13,7 +13,7 @@ use tenure_proto::internal::{Author, Claims, KeyClaim};
 use tenure_proto::job::Record;
 use tenure_proto::tenure::v1::history_entry::Kind;
 use tenure_recipes::etcd::line;
-use tenure_recipes::{Root, check};
+use tenure_recipes::{ROOT, Root, check};
 use tonic::Status;
 
 use crate::api::streams::ResponseStream;
@@ -28,12 +28,12 @@ pub const SERVICE: &str = "registry";
 
 /// Returns the permission to read all keys of a lock, election or service.
 pub fn to_read(kind: &str, name: &str) -> Claims {
-    for_keys(vec![read_claim(Root::server().below(&[kind, bounded(name)]))])
+    for_keys(vec![read_claim(ROOT.below(&[kind, bounded(name)]))])
 }
 
 /// Returns the permission to write all keys of a lock, election or service.
 pub fn to_write(kind: &str, name: &str) -> Claims {
-    for_keys(vec![write_claim(Root::server().below(&[kind, bounded(name)]))])
+    for_keys(vec![write_claim(ROOT.below(&[kind, bounded(name)]))])
 }
 
 /// Returns the permission to write the keys of several locks, elections or services.
@@ -52,7 +52,7 @@ pub fn to_hold<'a>(author: &Author, locks: impl IntoIterator<Item = &'a str>, se
 
 /// Returns the permission to read the keys of all names that start with `prefix`.
 pub fn to_list(kind: &str, prefix: &str) -> Claims {
-    for_keys(vec![read_claim(Root::server().starting(&[kind], bounded(prefix)))])
+    for_keys(vec![read_claim(ROOT.starting(&[kind], bounded(prefix)))])
 }
 
 /// Returns the permissions to read a job's lock and its record.

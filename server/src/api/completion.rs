@@ -1,7 +1,7 @@
 //! Sequences of writes that end a session, and must outlive their call.
 
 use tenure_proto::tenure::v1::Ended;
-use tenure_recipes::{Error, Root, acquisitions};
+use tenure_recipes::{Error, acquisitions};
 use tokio::sync::Semaphore;
 use tonic::Status;
 
@@ -29,8 +29,5 @@ pub async fn run_to_completion<T: Send + 'static>(
 
 /// Kills a session, and returns whether it existed.
 pub async fn kill_session(store: LocalStore, end: Ended) -> Result<bool, Status> {
-    run_to_completion(async move {
-        acquisitions::kill(&store, &Root::server(), store.next_lease_id(), &end).await
-    })
-    .await
+    run_to_completion(async move { acquisitions::kill(&store, store.next_lease_id(), &end).await }).await
 }

@@ -4,8 +4,7 @@
 
 use std::ffi::OsString;
 
-use tenure_recipes::guard;
-use tenure_recipes::key::Root;
+use tenure_recipes::{ROOT, guard};
 
 /// Variables that `tenure` sets for the commands that it runs, or reads itself.
 const CLIENT_VARIABLES: [&str; 15] = [
@@ -51,7 +50,7 @@ fn inherited_grant_name(variables: &[(String, OsString)]) -> Option<String> {
     let (_, text) = variables.iter().find(|(variable, _)| variable == "TENURE_GUARD")?;
     let guards = guard::parse(text.to_str()?).ok()?;
     // The guard's key is `lock/NAME/holder/...` or `election/NAME/term/...`.
-    Root::server().segments(&guards.first()?.key)?.into_iter().nth(1)
+    ROOT.segments(&guards.first()?.key)?.into_iter().nth(1)
 }
 
 #[cfg(test)]
@@ -69,7 +68,7 @@ mod tests {
 
     #[test]
     fn inherited_lock_name_is_not_the_member_name() {
-        let key = Root::server().key(&["lock", "jobs/nightly", "holder", "1f", "2e"]);
+        let key = ROOT.key(&["lock", "jobs/nightly", "holder", "1f", "2e"]);
         let guard = guard::text(&key, tenure_recipes::Token(7));
         let environment =
             |name| [("TENURE_GUARD", guard.as_str()), ("TENURE_NAME", name), ("TENURE_TOKEN", "7")];

@@ -8,7 +8,7 @@ use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::{Candidate, ElectionTerm};
 use tenure_recipes::registry::Registry;
-use tenure_recipes::{Failure, Primitives, Root};
+use tenure_recipes::{Failure, Primitives, ROOT, Root};
 
 use super::LEADER_TTL_S;
 use super::cache::Cache;
@@ -153,13 +153,13 @@ impl Directory {
         }
 
         let keys = match (kind, &self.namespace) {
-            (Kind::Service, _) => vec![Root::server().key(&["services", name])],
+            (Kind::Service, _) => vec![ROOT.key(&["services", name])],
             (Kind::FormerService, _) => {
-                let departures = local_range(Root::server().below(&["departures", name]));
+                let departures = local_range(ROOT.below(&["departures", name]));
                 let request = RangeRequest { count_only: true, ..departures };
                 return Ok(self.store.range(request).await?.count > 0);
             }
-            (Kind::Election, _) => vec![Root::server().key(&["elections", name])],
+            (Kind::Election, _) => vec![ROOT.key(&["elections", name])],
             (Kind::PatroniScope, Some(namespace)) => {
                 patroni::SCOPE_KEYS.map(|key| format!("{namespace}{name}/{key}").into_bytes()).into()
             }
@@ -204,7 +204,7 @@ impl Directory {
     /// Lists the names of one kind, including hidden ones, from at most [`CATALOG_KEYS_MAX`] keys.
     async fn list(&self, kind: Kind) -> Result<Vec<String>, Failure> {
         let root_of = |segment: &str| {
-            let (prefix, _end) = Root::server().below(&[segment]);
+            let (prefix, _end) = ROOT.below(&[segment]);
             Root::at(prefix)
         };
         let root = match (kind, &self.namespace) {
@@ -252,12 +252,11 @@ impl Directory {
 
     /// Returns the value that an election's leader publishes, or `None` if there is no leader.
     async fn leader_value(&self, election: &str) -> Result<Option<String>, Failure> {
-        let root = Root::server();
-        let holders = local_range(root.below(&["election", election, "term", "leader"]));
+        let holders = local_range(ROOT.below(&["election", election, "term", "leader"]));
         let Some(holder) = self.store.range(holders).await?.kvs.pop() else { return Ok(None) };
 
         // Once the leader has proclaimed (`seq > 0`), the term's value replaces the candidate's.
-        let term = self.get(root.key(&["election", election, "term", "now"])).await?;
+        let term = self.get(ROOT.key(&["election", election, "term", "now"])).await?;
         let term = term.and_then(|record| ElectionTerm::decode(&record.value[..]).ok());
         Ok(Some(match term.filter(|term| term.seq > 0) {
             Some(term) => term.value,

@@ -1,12 +1,11 @@
 //! The types of the values below `/_tenure/`, as docs/reference/key-layout.md lists them.
 
-use tenure_recipes::Root;
 use tenure_recipes::layout::{ElectionKey, InstanceKey, InternalKey, LockKey, RegistryKey, ServiceKey};
 
 /// Returns the name of the message type stored under a reserved key. Returns `None` for other keys,
 /// and for reserved keys whose value is not a message.
 pub fn type_of(key: &[u8]) -> Option<&'static str> {
-    Some(match InternalKey::parse(&Root::server(), key)? {
+    Some(match InternalKey::parse(key)? {
         InternalKey::Session | InternalKey::Opened => "tenure.v1.Session",
         InternalKey::Ended => "tenure.v1.Ended",
         InternalKey::Revocation => "tenure.v1.RevocationRecord",

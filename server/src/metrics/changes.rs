@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use tenure_problems::census::KeyEvent;
-use tenure_recipes::Root;
 use tenure_state::{Change, Previous};
 
 use super::{Counter, Registry};
@@ -14,7 +13,6 @@ const INLINE_EVENTS_MAX: usize = 4_096;
 
 #[derive(Clone)]
 pub struct Changes {
-    root: Root,
     puts: Counter,
     deletions: Counter,
     /// Events sent to watchers.
@@ -27,7 +25,6 @@ impl Changes {
     pub fn new(registry: &Registry) -> Changes {
         let counter = |name, help| registry.counter((name, help), &[]);
         Changes {
-            root: Root::server(),
             puts: counter("etcd_mvcc_put_total", "Keys written, including in transactions."),
             deletions: counter(
                 "etcd_mvcc_delete_total",
@@ -61,7 +58,7 @@ impl Changes {
 
             // Only the creation and the deletion of a key can be a `KeyEvent`.
             let is_update = is_put && event.previous != Previous::Nothing;
-            if !is_update && let Some(key_event) = KeyEvent::classify(&self.root, &event.key, is_put) {
+            if !is_update && let Some(key_event) = KeyEvent::classify(&event.key, is_put) {
                 self.key_events[key_event as usize].increment(1);
             }
         }

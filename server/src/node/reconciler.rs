@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_recipes::pager::Pager;
-use tenure_recipes::{Failure, Root, lock};
+use tenure_recipes::{Failure, ROOT, lock};
 use tenure_state::{Delivery, Event, Interval, Key, Piece, Revision, WatchSpec};
 use tokio::sync::watch;
 
@@ -190,7 +190,7 @@ impl Reconciler {
     /// Scans all recipe keys, and opens a watch for later changes. Returns the watch and the work
     /// items for the scanned keys, or `None` on any error.
     async fn scan_and_watch(&self) -> Option<(WatchStream, WorkItems)> {
-        let (key, end) = Root::server().below(&[]);
+        let (key, end) = ROOT.below(&[]);
         let mut pager = Pager::latest(RangeRequest {
             key: key.clone().into(),
             range_end: end.clone().into(),
@@ -334,7 +334,7 @@ fn prefixes_with_only_deletions<'a>(events: &[&'a Event]) -> BTreeSet<&'a [u8]> 
 
 /// Extracts the decoded `<name>` from a key of the form `/_tenure/<kind>/<name>/...`.
 pub fn parse_name(key: &[u8]) -> Option<String> {
-    Root::server().segments(key)?.into_iter().nth(1)
+    ROOT.segments(key)?.into_iter().nth(1)
 }
 
 /// Extracts the raw `<kind>` from a key of the form `/_tenure/<kind>/...`.
@@ -384,9 +384,9 @@ mod tests {
 
     #[test]
     fn key_is_parsed_into_kind_and_name() {
-        assert_eq!(PREFIX, Root::server().as_bytes());
+        assert_eq!(PREFIX, ROOT.as_bytes());
 
-        let key = Root::server().key(&["lock", "jobs/nightly", "h", "1"]);
+        let key = ROOT.key(&["lock", "jobs/nightly", "h", "1"]);
         assert_eq!(kind(&key), Some(&b"lock"[..]));
         assert_eq!(name_prefix(&key), Some(&b"/_tenure/lock/jobs%2Fnightly/"[..]));
         assert_eq!(parse_name(&key).as_deref(), Some("jobs/nightly"));

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use tenure_recipes::Failure;
 use tenure_recipes::registry::{
     Dependencies, KeyChange, Registry, ServiceCheck, affected as affected_services,
 };
-use tenure_recipes::{Failure, Root};
 use tenure_state::Event;
 
 use super::primitives::LocalStore;
@@ -35,7 +35,7 @@ pub fn open(store: LocalStore) -> Registry<LocalStore> {
         unix_ms: Arc::new(move || clock.unix_ms()),
     };
 
-    Registry::new(store, Root::server(), dependencies)
+    Registry::new(store, dependencies)
 }
 
 /// Returns the service checks that a revision's events call for, as items for the reconciler.
@@ -44,17 +44,16 @@ fn items_for_events(store: &LocalStore, events: &[&Event]) -> BTreeSet<String> {
         let change = if event.record_id.tombstone { KeyChange::Deleted } else { KeyChange::Put };
         (&event.key[..], change)
     });
-    let root = Root::server();
 
     // A lookup in the local index rules out checks that would find nothing to do. If the lookup is
     // inconclusive, the check runs.
-    let may_apply = |service: &str, check: ServiceCheck| match check.needs(&root, service) {
+    let may_apply = |service: &str, check: ServiceCheck| match check.needs(service) {
         Some((prefix, must_exist)) => store.prefix_exists(&prefix).is_none_or(|exists| exists == must_exist),
         None => true,
     };
 
     let mut items = BTreeSet::new();
-    for (service, checks) in affected_services(&root, changes) {
+    for (service, checks) in affected_services(changes) {
         let due_checks =
             CHECK_TAGS.iter().filter(|(_, check)| checks.contains(check) && may_apply(&service, *check));
         items.extend(due_checks.map(|(tag, _)| format!("{tag}{service}")));

@@ -8,7 +8,7 @@ use std::sync::{Mutex, PoisonError};
 use tenure_proto::internal::Author;
 use tenure_proto::tenure::v1::{Ended, ended};
 use tenure_recipes::tracking::{self, revocation};
-use tenure_recipes::{Failure, Root, SessionId, acquisitions};
+use tenure_recipes::{Failure, SessionId, acquisitions};
 use tenure_state::{Access, Lease, LeaseId, Machine};
 
 use super::error::Error;
@@ -76,13 +76,12 @@ impl LocalStore {
             None => self.for_reports(&sessions, 1).await?,
         };
 
-        let root = Root::server();
         let mut ends = BTreeMap::new();
         for session in sessions {
             // Every revocation writes a notice, whose key is in memory.
             let id = SessionId(session.0);
-            let has_notice = !self.keys_of_lease(id.lease(), &tracking::notice_key(&root, id)).is_empty();
-            if has_notice && revocation::is_untold(&store, &root, id, reports.is_some()).await? {
+            let has_notice = !self.keys_of_lease(id.lease(), &tracking::notice_key(id)).is_empty();
+            if has_notice && revocation::is_untold(&store, id, reports.is_some()).await? {
                 ends.insert(session, self.spawn_kill(session));
             }
         }
@@ -109,9 +108,7 @@ impl LocalStore {
         if self.node.forfeitures.begin(session) {
             let (store, end) = (self.as_system(), end.clone());
             tokio::spawn(offload::run(Lane::Bulk, async move {
-                if let Err(error) =
-                    acquisitions::kill(&store, &Root::server(), store.next_lease_id(), &end).await
-                {
+                if let Err(error) = acquisitions::kill(&store, store.next_lease_id(), &end).await {
                     tracing::debug!(%error, session = session.0, "cannot kill a session with a revoked grant");
                 }
                 store.node.forfeitures.end(session);
@@ -132,8 +129,7 @@ impl LocalStore {
         // This member may not know yet that the permission was granted again.
         if self.authorizer().catch_up().await.is_ok() {
             let keys = self.forfeited_keys(&author, lease, FORFEITED_KEYS_MAX);
-            let result =
-                acquisitions::forfeit(&self, &Root::server(), SessionId(lease.0), keys, self.unix_ms()).await;
+            let result = acquisitions::forfeit(&self, SessionId(lease.0), keys, self.unix_ms()).await;
             if let Err(error) = result {
                 tracing::debug!(%error, lease = lease.0, "cannot remove a key that its user may not write");
             }

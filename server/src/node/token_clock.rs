@@ -10,7 +10,6 @@ use tenure_proto::etcdserverpb::TxnRequest;
 use tenure_proto::etcdserverpb::request_op::Request;
 use tenure_proto::internal::RevisionRaise;
 use tenure_proto::internal::command::Operation;
-use tenure_recipes::Root;
 use tenure_recipes::layout::InternalKey;
 use tenure_state::level::CLOCK_TOKENS;
 use tenure_state::raise::{self, Skip};
@@ -84,9 +83,7 @@ impl TokenClock {
 /// Returns whether a branch of `txn` writes a holder key.
 fn may_grant(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).any(|operation| match &operation.request {
-        Some(Request::RequestPut(put)) => {
-            InternalKey::parse(&Root::server(), &put.key).is_some_and(|key| key.is_holder())
-        }
+        Some(Request::RequestPut(put)) => InternalKey::parse(&put.key).is_some_and(|key| key.is_holder()),
         Some(Request::RequestTxn(nested)) => may_grant(nested),
         Some(Request::RequestRange(_) | Request::RequestDeleteRange(_)) | None => false,
     })

@@ -10,7 +10,7 @@ use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_proto::mvccpb::KeyValue;
 use tenure_recipes::acquisitions::LeaseKeys;
 use tenure_recipes::tracking::revocation;
-use tenure_recipes::{Failure, Primitives, Root, SessionId};
+use tenure_recipes::{Failure, Primitives, SessionId};
 use tenure_state::{Key, Lease, LeaseId, Revision};
 
 use super::error::Error;
@@ -35,10 +35,9 @@ pub const RECIPE: Recipe = Recipe {
     reconcile: |store, session, keys| {
         Box::pin(async move {
             let Some(session) = SessionId::from_segment(&session) else { return Ok(()) };
-            let root = Root::server();
-            let ids = keys
-                .map(|keys| keys.iter().filter_map(|key| revocation::acquisition_id(&root, key)).collect());
-            revocation::start_timers_of(&store, &root, session, ids.as_ref()).await
+            let ids =
+                keys.map(|keys| keys.iter().filter_map(|key| revocation::acquisition_id(key)).collect());
+            revocation::start_timers_of(&store, session, ids.as_ref()).await
         })
     },
 };

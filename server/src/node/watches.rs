@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use tenure_proto::internal::Author;
-use tenure_recipes::{RangeCache, Root};
+use tenure_recipes::RangeCache;
 use tenure_state::{
     AuthRefusal, Change, Delivery, Effect, Limits, Revision, StreamId, WatchId, WatchStats, Watchers,
 };
@@ -145,7 +145,7 @@ impl Watches {
             view,
             hub: Arc::new(Mutex::new(hub)),
             large: Arc::default(),
-            range_cache: Arc::new(RangeCache::new(Root::server(), current.0, bulk::discard)),
+            range_cache: Arc::new(RangeCache::new(current.0, bulk::discard)),
             unfinished: Arc::default(),
             auth_changes: Arc::default(),
         }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use tenure_proto::job::{Record, RunState};
 use tenure_recipes::lock::keys::Keys;
-use tenure_recipes::{Root, check, job};
+use tenure_recipes::{check, job};
 use tenure_state::{Interval, prefix_end};
 
 use super::scan;
@@ -171,9 +171,8 @@ impl Job {
 
 /// Returns whether `token` belongs to the exclusive holder of a lock, in this member's state.
 fn is_held(view: &View, name: &str, token: i64) -> bool {
-    let root = Root::server();
     [false, true].into_iter().any(|upgraded| {
-        let (start, end) = Keys::new(&root, name).holders(upgraded);
+        let (start, end) = Keys::new(name).holders(upgraded);
         let holder = scan::keys(view, Interval::new(&start, &end)).next();
         holder.and_then(|entry| entry.load(view)).is_some_and(|kv| kv.create_revision == token)
     })

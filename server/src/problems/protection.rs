@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tenure_problems::{Code, Problem};
-use tenure_recipes::Root;
+use tenure_recipes::ROOT;
 use tenure_state::{Interval, prefix_end};
 
 use crate::config::{Config, Names};
@@ -26,7 +26,7 @@ impl Protection {
         let dns = &config.dns;
         let mut unlisted = Vec::new();
         if !dns.listen.is_empty() && dns.names == Names::AllUnlessAuthEnabled {
-            let own = ["services", "election"].map(|kind| Root::server().below(&[kind]).0);
+            let own = ["services", "election"].map(|kind| ROOT.below(&[kind]).0);
             let prefixes = own.into_iter().chain(dns.patroni.clone().map(String::into_bytes));
             unlisted.extend(prefixes.map(|prefix| Interval::new(&prefix, &prefix_end(&prefix))));
         }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tenure_client::proto::tenure::v1::*;
 use tenure_client::{Client, Error};
 use tenure_proto::registry::traffic_shares;
-use tenure_recipes::Root;
+use tenure_recipes::ROOT;
 use tonic::Code;
 
 use crate::failure::Failure;
@@ -59,7 +59,7 @@ pub async fn lookup(client: &Client, service: &str) -> Result<(Vec<Instance>, Op
 /// Returns whether an ID is registered, has failed or has saved overrides. Returns true if the user
 /// may not read the service.
 pub async fn may_exist(client: &Client, service: &str, id: &str) -> Result<bool, Error> {
-    match client.kv().get(Root::server().key(&["registry", service, "overrides", id])).await {
+    match client.kv().get(ROOT.key(&["registry", service, "overrides", id])).await {
         Ok(response) if response.pairs.is_empty() => {}
         Ok(_) | Err(Error::Refused { code: Code::PermissionDenied, .. }) => return Ok(true),
         Err(error) => return Err(error),
@@ -76,11 +76,10 @@ async fn list_absent(
     service: &str,
     instances: &[Instance],
 ) -> Result<BTreeMap<String, InstanceOverrides>, Error> {
-    let root = Root::server();
-    let (prefix, _) = root.below(&["registry", service, "overrides"]);
+    let (prefix, _) = ROOT.below(&["registry", service, "overrides"]);
     let response = client.kv().get(prefix).prefix().await?;
     let decode = |pair: &tenure_proto::mvccpb::KeyValue| {
-        let id = root.segments(&pair.key)?.pop()?;
+        let id = ROOT.segments(&pair.key)?.pop()?;
         let overrides = InstanceOverrides::decode(&pair.value[..]).ok()?;
         Some((id, overrides))
     };

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use tenure_client::proto::etcdserverpb::Compare;
 use tenure_client::{Client, endpoint_url};
-use tenure_recipes::guard;
+use tenure_recipes::{Token, guard};
 
 use crate::fixture::Cluster;
 
@@ -48,8 +48,9 @@ async fn grants_have_the_shared_guard_texts() {
 #[test]
 fn guard_texts_are_parsed_as_in_all_libraries() {
     for vector in vectors(GUARDS, "accepted") {
-        let compare =
-            |one: &Value| guard::compare(text(&one["key"]).as_bytes(), text(&one["token"]).parse().unwrap());
+        let compare = |one: &Value| {
+            guard::compare(text(&one["key"]).as_bytes(), Token(text(&one["token"]).parse().unwrap()))
+        };
         let expected: Vec<Compare> = vector["guards"].as_array().unwrap().iter().map(compare).collect();
         assert_eq!(guard::parse(text(&vector["text"])).unwrap(), expected, "{vector}");
     }

@@ -8,7 +8,7 @@ use tenure_proto::tenure::v1::election_resign_response::Outcome as Resigned;
 use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::*;
 use tenure_recipes::election::Elections;
-use tenure_recipes::{Root, session};
+use tenure_recipes::{SessionId, session};
 
 use super::fixture::{Fixture, NAME, audit, campaign, describe};
 use super::slow::YieldingStore;
@@ -70,7 +70,7 @@ fn observe_across_compaction(fixture: &Fixture, from_epoch: i64, meanwhile: impl
     let mut tasks = Tasks::default();
     let events = Arc::new(Mutex::new(Vec::new()));
     let sink = events.clone();
-    let elections = Elections::new(YieldingStore(fixture.store.clone()), Root::server());
+    let elections = Elections::new(YieldingStore(fixture.store.clone()));
 
     let observer = tasks.start(async move {
         let request = ElectionObserveRequest { name: NAME.into(), from_epoch };
@@ -163,7 +163,7 @@ fn closed_session_skips_lock_delay() {
     fixture.stand("b", 2);
 
     let store = fixture.store.clone();
-    run(async move { session::close(&store, &Root::server(), 77, 1, 0).await.unwrap() });
+    run(async move { session::close(&store, 77, SessionId(1), 0).await.unwrap() });
     fixture.reconcile();
     assert_eq!(fixture.current_leader(), Some((2, "b".into())));
 }
@@ -174,7 +174,7 @@ fn leader_that_is_elected_while_its_session_closes_has_not_expired() {
     fixture.stand("a", 1);
 
     let store = fixture.store.clone();
-    run(async move { session::close(&store, &Root::server(), 77, 1, 0).await.unwrap() });
+    run(async move { session::close(&store, 77, SessionId(1), 0).await.unwrap() });
     fixture.reconcile();
     assert_eq!(fixture.ends(), [(1, "a".into(), End::Closed)]);
 }
@@ -190,7 +190,7 @@ fn failed_reconcile_does_not_shorten_lock_delay() {
     // The first reconciler grants the timer's lease, but its transaction is never performed.
     fixture.store.on_txn(1, Fault::Refused);
     let store = fixture.store.clone();
-    run(async move { tenure_recipes::election::reconcile(&store, &Root::server(), NAME).await.unwrap_err() });
+    run(async move { tenure_recipes::election::reconcile(&store, NAME).await.unwrap_err() });
 
     fixture.advance(15, &[2]);
     fixture.reconcile();

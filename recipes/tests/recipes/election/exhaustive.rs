@@ -21,7 +21,7 @@ use tenure_proto::tenure::v1::{
     ElectionResignRequest, ElectionTerm, TransferEvent,
 };
 use tenure_recipes::election::{Campaign, Elections, reconcile};
-use tenure_recipes::{Error, Reason, Root};
+use tenure_recipes::{Error, Reason};
 
 use super::fixture::{NAME, audit_since, campaign, transfer};
 use crate::support::explore::{
@@ -62,7 +62,7 @@ fn without_revision(debug: &str) -> String {
 /// hand over, and names the requested successor.
 async fn lead_one_term(store: Gated, request: CampaignRequest, hands_over: bool) {
     store.checkpoint(&"start");
-    let elections = Elections::new(store.clone(), Root::server());
+    let elections = Elections::new(store.clone());
     let mut campaign = match elections.campaign(&request).await {
         Ok(campaign) => campaign,
         Err(Error::Refused(refusal)) if refusal.reason == Reason::SessionGone => return,
@@ -97,7 +97,7 @@ async fn lead_one_term(store: Gated, request: CampaignRequest, hands_over: bool)
 /// Becomes a candidate, and resigns if elected at once. Otherwise it remains a candidate and does
 /// not wait.
 async fn try_lead_one_term(store: Gated, request: CampaignRequest) {
-    let elections = Elections::new(store, Root::server());
+    let elections = Elections::new(store);
     let Ok(response) = elections.stand(&request).await else { return };
     let Some(guard) = response.guard else { return };
     let request = ElectionResignRequest { name: NAME.into(), token: guard.token, ..Default::default() };
@@ -142,7 +142,7 @@ fn is_relevant(kv: &KeyValue, client: usize) -> bool {
 }
 
 fn add_reconciler(state: &mut SystemState) {
-    state.add_reconciler(|store| async move { reconcile(&store, &Root::server(), NAME).await.unwrap() });
+    state.add_reconciler(|store| async move { reconcile(&store, NAME).await.unwrap() });
 }
 
 /// Audits the changes of one step. Earlier changes were audited with earlier steps.
@@ -155,7 +155,7 @@ fn leader(state: &SystemState) -> ElectionLeaderResponse {
     let request = ElectionLeaderRequest { name: NAME.into(), detail: true };
     state.store.query(move |store| {
         let request = request.clone();
-        async move { Elections::new(store, Root::server()).leader(&request).await.unwrap() }
+        async move { Elections::new(store).leader(&request).await.unwrap() }
     })
 }
 
@@ -254,7 +254,7 @@ fn explore_switchover(max_expirations: usize, atomic_reads: bool) {
     }
     for (id, session) in [("a", 1), ("b", 2)] {
         state.prepare(move |store| async move {
-            Elections::new(store, Root::server()).stand(&campaign(id, session)).await.unwrap()
+            Elections::new(store).stand(&campaign(id, session)).await.unwrap()
         });
     }
 
@@ -265,7 +265,7 @@ fn explore_switchover(max_expirations: usize, atomic_reads: bool) {
 
     const OPERATOR: usize = 3;
     state.add_client(true, |store| async move {
-        let mut events = Elections::new(store, Root::server()).transfer(&transfer("t", "b")).await.unwrap();
+        let mut events = Elections::new(store).transfer(&transfer("t", "b")).await.unwrap();
         let mut last = None;
         while let Some(event) = events.next().await.unwrap() {
             last = Some(event);
@@ -290,7 +290,7 @@ fn explore_switchover(max_expirations: usize, atomic_reads: bool) {
 fn check_switchover(state: &SystemState, outcome: &TransferEvent, max_expirations: usize) {
     let history = state.store.query(|store| async move {
         let request = ElectionHistoryRequest { name: NAME.into(), before_epoch: 0, limit: 1_000 };
-        Elections::new(store, Root::server()).history(&request).await.unwrap().terms
+        Elections::new(store).history(&request).await.unwrap().terms
     });
     let term = |epoch: i64| history.iter().find(|term| term.epoch == epoch).unwrap();
 

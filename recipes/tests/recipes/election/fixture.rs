@@ -10,7 +10,7 @@ use tenure_proto::tenure::v1::election_event::Event;
 use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::*;
 use tenure_recipes::election::{Elections, reconcile};
-use tenure_recipes::{Change, Changes, Primitives, Root};
+use tenure_recipes::{Change, Changes, Primitives, ROOT};
 
 use crate::support::{Store, run};
 
@@ -32,7 +32,7 @@ impl Fixture {
     }
 
     pub fn elections(&self) -> Elections<Store> {
-        Elections::new(self.store.clone(), Root::server())
+        Elections::new(self.store.clone())
     }
 
     pub fn open(&self, session: i64) {
@@ -57,7 +57,7 @@ impl Fixture {
 
     pub fn reconcile(&self) {
         let store = self.store.clone();
-        run(async move { reconcile(&store, &Root::server(), NAME).await.unwrap() });
+        run(async move { reconcile(&store, NAME).await.unwrap() });
     }
 
     pub fn stand(&self, id: &str, session: i64) -> StandResponse {
@@ -237,7 +237,7 @@ pub fn audit(store: &Store) {
 
     let mut tasks = crate::support::Tasks::default();
     tasks.start(async move {
-        let (from, to) = Root::server().below(&["election", NAME]);
+        let (from, to) = ROOT.below(&["election", NAME]);
         let mut watch = watched.watch(from, to, 1).await.unwrap();
         loop {
             let change = watch.next().await.unwrap();
@@ -266,7 +266,7 @@ pub fn audit_since(keys: &[KeyValue], changes: impl IntoIterator<Item = Change>)
 
 /// Returns the segments of an election's key after the election's name.
 fn segments(key: &[u8]) -> Vec<String> {
-    Root::server().segments(key).unwrap().split_off(2)
+    ROOT.segments(key).unwrap().split_off(2)
 }
 
 #[derive(Clone, Default)]

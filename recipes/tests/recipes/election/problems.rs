@@ -4,7 +4,7 @@ use tenure_problems::Code::{self, ElectionDegraded, ElectionUnstable, ElectionVa
 use tenure_problems::{Examination, Problem, Refusals};
 use tenure_proto::internal::RefusedCandidate;
 use tenure_proto::tenure::v1::*;
-use tenure_recipes::{Primitives, Root};
+use tenure_recipes::Primitives;
 
 use super::fixture::{Fixture, NAME, campaign};
 use super::quorum::{listing, three_replicas};
@@ -22,7 +22,7 @@ fn problems(fixture: &Fixture) -> Vec<Problem> {
 
 fn problems_with(fixture: &Fixture, refused: Vec<RefusedCandidate>) -> Vec<Problem> {
     let mut examination =
-        Examination::new(Root::server(), fixture.store.term_unix_ms()).in_cluster(fixture.store.cluster_id());
+        Examination::new(fixture.store.term_unix_ms()).in_cluster(fixture.store.cluster_id());
     for kv in fixture.store.keys(b"") {
         examination.add_key(&kv.key, || Some(kv.value));
     }

@@ -3,7 +3,6 @@
 
 use tenure_proto::tenure::v1::transfer_event::Phase;
 use tenure_proto::tenure::v1::{CampaignRequest, ElectionResignRequest, TransferEvent, WithdrawRequest};
-use tenure_recipes::Root;
 use tenure_recipes::election::{Elections, reconcile};
 
 use super::fixture::{Fixture, NAME, audit, campaign, transfer};
@@ -144,7 +143,7 @@ async fn stand_and_resign(
 fn concurrent_campaigns_elect_exactly_one_leader() {
     let setup = || {
         let fixture = Fixture::with([1, 2, 3]);
-        let elections = Elections::new(YieldingStore(fixture.store.clone()), Root::server());
+        let elections = Elections::new(YieldingStore(fixture.store.clone()));
         let mut tasks = Tasks::default();
         let clients = vec![
             tasks.start(stand_and_resign(elections.clone(), "a", 1)),
@@ -168,7 +167,7 @@ fn interrupted_switchover_elects_only_its_target() {
         let token = fixture.token();
 
         let slow = YieldingStore(fixture.store.clone());
-        let elections = Elections::new(slow.clone(), Root::server());
+        let elections = Elections::new(slow.clone());
         let mut tasks = Tasks::default();
         let operator = elections.clone();
         let leader = elections.clone();
@@ -186,7 +185,7 @@ fn interrupted_switchover_elects_only_its_target() {
             }),
             tasks.start(stand(elections, campaign("c", 3))),
             tasks.start(async move {
-                reconcile(&slow, &Root::server(), NAME).await.unwrap();
+                reconcile(&slow, NAME).await.unwrap();
                 Vec::new()
             }),
         ];
@@ -224,7 +223,7 @@ fn withdrawn_candidate_is_never_elected() {
         fixture.stand("b", 2);
         let token = fixture.token();
 
-        let elections = Elections::new(YieldingStore(fixture.store.clone()), Root::server());
+        let elections = Elections::new(YieldingStore(fixture.store.clone()));
         let mut tasks = Tasks::default();
         let leader = elections.clone();
         let leaving = elections.clone();

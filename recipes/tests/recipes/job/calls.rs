@@ -3,20 +3,20 @@
 use tenure_proto::job::Record;
 use tenure_proto::tenure::v1::{FinishJobRequest, JobTrigger};
 use tenure_recipes::job::{self, Runner, Slot, Start};
-use tenure_recipes::{Error, Failure, Reason};
+use tenure_recipes::{Error, Failure, Reason, Token};
 
-use crate::lock::fixture::{Fixture, exclusive, request, root, shared};
+use crate::lock::fixture::{Fixture, exclusive, request, shared};
 use crate::support::Fault;
 
 fn start(fixture: &Fixture, token: i64) -> Result<Start, Error> {
     let slot = Slot::of(&JobTrigger { slot: Some(60), retry: true, ..JobTrigger::default() }).unwrap();
-    let runner = Runner { host: "web-1".into(), pid: 1, token, unix_ms: 60_000 };
-    fixture.run(|store| async move { job::start(&store, &root(), "job", &slot, &runner).await })
+    let runner = Runner { host: "web-1".into(), pid: 1, token: Token(token), unix_ms: 60_000 };
+    fixture.run(|store| async move { job::start(&store, "job", &slot, &runner).await })
 }
 
 fn finish(fixture: &Fixture, token: i64, exit_code: i64) -> Result<Record, Error> {
     let request = FinishJobRequest { name: "job".into(), token, exit_code: Some(exit_code), error: None };
-    fixture.run(|store| async move { job::finish(&store, &root(), &request, 61_000).await })
+    fixture.run(|store| async move { job::finish(&store, &request, 61_000).await })
 }
 
 fn reason<T>(result: Result<T, Error>) -> Option<Reason> {

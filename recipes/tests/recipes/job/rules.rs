@@ -9,6 +9,7 @@ use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 use tenure_proto::job::Record;
 use tenure_proto::tenure::v1::JobTrigger;
+use tenure_recipes::Token;
 use tenure_recipes::job::{Claim, Runner, Slot, is_overdue, overdue_unix_ms};
 
 const HOUR: i64 = 3_600;
@@ -47,7 +48,7 @@ impl Job {
     fn trigger(&mut self, unix_ms: i64, period_s: i64, zone: &str) -> bool {
         let trigger = JobTrigger { unix_ms, period_s, time_zone: zone.to_owned(), ..JobTrigger::default() };
         let token = self.0.as_ref().map_or(1, |run| run.token + 1);
-        let runner = Runner { host: String::new(), pid: 0, token, unix_ms };
+        let runner = Runner { host: String::new(), pid: 0, token: Token(token), unix_ms };
 
         let Claim::Due(run) = Slot::of(&trigger).unwrap().claim(self.0.clone(), &runner) else {
             return false;

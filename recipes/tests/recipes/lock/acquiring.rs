@@ -3,7 +3,7 @@
 use tenure_proto::tenure::v1::LockPolicy;
 use tenure_recipes::lock::{self, Waited};
 
-use super::fixture::{Fixture, exclusive, request, root, shared};
+use super::fixture::{Fixture, exclusive, request, shared};
 
 #[test]
 fn uncontended_acquire_and_release_write_once_each() {
@@ -88,7 +88,7 @@ fn stale_reads_preserve_queue_order_and_policy() {
 
     let policy = LockPolicy { delay_s: 5, ..LockPolicy::default() };
     fixture.store.fall_behind(fixture.store.revision());
-    fixture.run(|store| async move { lock::set_policy(&store, &root(), "x", &policy).await.unwrap() });
+    fixture.run(|store| async move { lock::set_policy(&store, "x", &policy).await.unwrap() });
     wait("b");
 
     let waiters = fixture.snapshot("x").waiters;

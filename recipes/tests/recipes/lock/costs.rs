@@ -5,12 +5,12 @@
 //! shared holders, because their index has no order by token.
 
 use tenure_proto::tenure::v1::LockSpec;
-use tenure_recipes::acquisitions;
 use tenure_recipes::lock::keys::Keys;
 use tenure_recipes::lock::{self, BreakRequest, LockRequest};
+use tenure_recipes::{SessionId, Token, acquisitions};
 use tenure_state::solo::Solo;
 
-use crate::lock::fixture::{Fixture, exclusive, owner, permits, request, root, shared};
+use crate::lock::fixture::{Fixture, exclusive, owner, permits, request, shared};
 
 const SIZES: [i64; 2] = [40, 400];
 
@@ -24,16 +24,16 @@ fn tracked(session: i64, acquisition_id: i64, locks: &[LockSpec]) -> LockRequest
 }
 
 fn holder_key(session: i64, id: &str) -> Vec<u8> {
-    Keys::new(&root(), "x").holder(&owner(session, id), false)
+    Keys::new("x").holder(&owner(session, id), false)
 }
 
 fn end(fixture: &Fixture, session: i64, ids: Vec<i64>) {
-    fixture.run(|store| async move { acquisitions::end(&store, &root(), session, &ids, 0).await.unwrap() });
+    fixture.run(|store| async move { acquisitions::end(&store, SessionId(session), &ids, 0).await.unwrap() });
 }
 
 fn break_grant(fixture: &Fixture, name: String, token: i64) {
     fixture.run(|store| async move {
-        lock::break_grant(&store, &root(), &name, token, None, &BreakRequest::default()).await.unwrap()
+        lock::break_grant(&store, &name, Token(token), None, &BreakRequest::default()).await.unwrap()
     });
 }
 
@@ -115,9 +115,8 @@ fn calls_about_one_owner_ignore_the_other_holders() {
 
         let oldest = fixture.snapshot("x").holders.iter().map(|(_, _, token)| *token).min().unwrap();
         let check = |store| async move {
-            let checked =
-                lock::check(&store, &root(), "x", token, Some(&owner(2, "released"))).await.unwrap();
-            assert!(checked.current && checked.floor == oldest, "{checked:?}");
+            let checked = lock::check(&store, "x", Token(token), Some(&owner(2, "released"))).await.unwrap();
+            assert!(checked.current && checked.floor == Token(oldest), "{checked:?}");
         };
         let costs = [
             fixture.store.keys_read_by(|| fixture.run(check)),
@@ -156,9 +155,7 @@ fn lost_holder_that_is_not_suspected_still_delays_the_lock() {
 
     fixture.store.expire(2);
     fixture.store.expire(3);
-    fixture.run(
-        |store| async move { lock::reconcile_after(&store, &root(), "x", &[suspect], 0).await.unwrap() },
-    );
+    fixture.run(|store| async move { lock::reconcile_after(&store, "x", &[suspect], 0).await.unwrap() });
 
     let snapshot = fixture.snapshot("x");
     assert!(snapshot.delayed && snapshot.marks.len() == 40 && snapshot.waiters.len() == 1, "{snapshot:?}");
@@ -172,8 +169,7 @@ fn suspected_holder_stays_counted_while_it_has_a_key_or_a_barrier() {
     break_grant(&fixture, "x".into(), revoked.token);
 
     let suspects = [id(0), id(1)].map(|id| holder_key(2, &id.to_string()));
-    fixture
-        .run(|store| async move { lock::reconcile_after(&store, &root(), "x", &suspects, 0).await.unwrap() });
+    fixture.run(|store| async move { lock::reconcile_after(&store, "x", &suspects, 0).await.unwrap() });
     assert_eq!(fixture.snapshot("x").record.unwrap().holders, 42);
 
     end(&fixture, 2, vec![id(1)]);

@@ -14,9 +14,9 @@ use tenure_proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::{LockMode, LockRecord, LockSpec};
 use tenure_recipes::lock::{self, Acquired, LockRequest, Waited};
-use tenure_recipes::{Error, Primitives, Reason};
+use tenure_recipes::{Error, Primitives, Reason, SessionId, Token};
 
-use super::fixture::{LockSnapshot, exclusive, owner, permits, root, shared};
+use super::fixture::{LockSnapshot, exclusive, owner, permits, shared};
 use crate::support::explore::{
     Call, Gated, ModelStore, Planted, Reply, Rules, SystemState, assert_finds, explore,
 };
@@ -27,11 +27,11 @@ const NAME: &str = "x";
 async fn acquire_and_release(store: Gated, session: i64, spec: LockSpec) {
     let request = LockRequest { locks: vec![spec], owner: owner(session, "o"), ..LockRequest::default() };
     store.checkpoint(&"start");
-    let grants = match lock::acquire(&store, &root(), request, true).await {
+    let grants = match lock::acquire(&store, request, true).await {
         Ok(Acquired::Granted { grants, .. }) => grants,
         Ok(Acquired::Queued(ticket)) => {
             store.checkpoint(&ticket);
-            match lock::wait(&store, &root(), &ticket).await.unwrap() {
+            match lock::wait(&store, &ticket).await.unwrap() {
                 Waited::Granted { grants, .. } => grants,
                 Waited::Gone { .. } => return,
             }
@@ -41,7 +41,7 @@ async fn acquire_and_release(store: Gated, session: i64, spec: LockSpec) {
     };
 
     store.checkpoint(&grants[0].token);
-    lock::release(&store, &root(), NAME, grants[0].token, Some(&owner(session, "o")), 0).await.unwrap();
+    lock::release(&store, NAME, Token(grants[0].token), Some(&owner(session, "o")), 0).await.unwrap();
 }
 
 /// Returns a state with one client for each of `specs`, and a reconciler.
@@ -50,7 +50,7 @@ fn initial_state(specs: &[LockSpec], rules: Rules) -> SystemState {
     for (session, spec) in (1..).zip(specs.iter().cloned()) {
         state.add_session_client(session, move |store| acquire_and_release(store, session, spec.clone()));
     }
-    state.add_reconciler(|store| async move { lock::reconcile(&store, &root(), NAME, 0).await.unwrap() });
+    state.add_reconciler(|store| async move { lock::reconcile(&store, NAME, 0).await.unwrap() });
     state
 }
 
@@ -275,7 +275,7 @@ fn free_lock_is_not_granted_ahead_of_a_waiter() {
             let other = LockSpec { name: "y".into(), ..exclusive(NAME) };
             for (session, locks) in [(1, vec![other.clone()]), (2, vec![exclusive(NAME), other.clone()])] {
                 let request = LockRequest { locks, owner: owner(session, "o"), ..LockRequest::default() };
-                lock::acquire(&store, &root(), request, true).await.unwrap();
+                lock::acquire(&store, request, true).await.unwrap();
             }
         });
         for session in [3, 4] {
@@ -304,9 +304,9 @@ fn free_lock_is_not_granted_ahead_of_a_waiter() {
                 .iter()
                 .any(|(owner, ..)| owner.session == session)
         };
-        let queued_first = is_queued(&state, 3) && !is_holder(&state, 4);
+        let queued_first = is_queued(&state, SessionId(3)) && !is_holder(&state, SessionId(4));
         while state.step(late) {
-            let skipped = queued_first && is_queued(&state, 3) && is_holder(&state, 4);
+            let skipped = queued_first && is_queued(&state, SessionId(3)) && is_holder(&state, SessionId(4));
             assert!(!skipped, "({early_steps}, {late_steps})");
         }
 

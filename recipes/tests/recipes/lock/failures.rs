@@ -10,7 +10,7 @@ use tenure_recipes::lock::{self, Acquired, Waited};
 use tenure_recipes::{Error, Failure, Primitives, Refusal};
 use tenure_state::solo::{Settings, Solo};
 
-use super::fixture::{Fixture, exclusive, owner, permits, request, root, shared};
+use super::fixture::{Fixture, exclusive, owner, permits, request, shared};
 use crate::support::Fault;
 
 #[test]
@@ -22,7 +22,7 @@ fn cancelled_acquire_does_not_retry_but_finds_its_lost_result() {
         let result = fixture.run(|store| async move {
             let request = request(1, "a", &[shared("x")]).checked().unwrap();
             let (queue, is_cancelled) = (true, AtomicBool::new(true));
-            lock::acquire_checked(&store, &root(), &request, queue, &is_cancelled).await
+            lock::acquire_checked(&store, &request, queue, &is_cancelled).await
         });
 
         assert_eq!(matches!(result, Ok(Acquired::Granted { .. })), is_granted, "{result:?}");
@@ -296,7 +296,7 @@ fn abandon_removes_waiter_but_keeps_grant() {
     fixture.hold(request(1, "a", &[exclusive("x")]));
     let ticket = fixture.queue(request(2, "b", &[exclusive("x")]));
     let abandon = |ticket: lock::QueuePlace| {
-        fixture.run(|store| async move { lock::abandon(&store, &root(), &ticket, 0).await.unwrap() })
+        fixture.run(|store| async move { lock::abandon(&store, &ticket, 0).await.unwrap() })
     };
 
     assert!(matches!(abandon(ticket), Waited::Gone { .. }));
@@ -318,6 +318,6 @@ fn leaving_queue_aborts_pending_acquire() {
     let ticket = fixture.queue(request(2, "o", &[exclusive("x")]));
 
     assert!(fixture.leave("x", 2, "o"));
-    let waited = fixture.run(|store| async move { lock::wait_unless_left(&store, &root(), &ticket).await });
+    let waited = fixture.run(|store| async move { lock::wait_unless_left(&store, &ticket).await });
     assert_eq!(waited, Err(Refusal::acquisition_ended().into()));
 }

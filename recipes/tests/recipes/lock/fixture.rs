@@ -10,7 +10,7 @@ use tenure_proto::tenure::v1::{LockGrant, LockHolding, LockMode, LockQueued, Loc
 use tenure_recipes::lock::keys::{Part, part};
 use tenure_recipes::lock::request::admits;
 use tenure_recipes::lock::{self, Acquired, LockRequest, Owner, QueuePlace, Waited};
-use tenure_recipes::{Changes, Error, Failure, Primitives, Root};
+use tenure_recipes::{Changes, Error, Failure, Primitives, ROOT, SessionId, Token};
 
 use crate::support::{Store, TaskHandle, Tasks, run};
 
@@ -24,12 +24,8 @@ pub struct Fixture {
 /// Unix time in milliseconds that the reconciler passes to the recipes.
 pub const NOW: i64 = 7;
 
-pub fn root() -> Root {
-    Root::server()
-}
-
 pub fn owner(session: i64, id: &str) -> Owner {
-    Owner { session, id: id.into() }
+    Owner { session: SessionId(session), id: id.into() }
 }
 
 pub fn exclusive(name: &str) -> LockSpec {
@@ -68,28 +64,27 @@ impl Fixture {
         let store = self.store.clone();
         let from = store.revision() + 1;
         self.tasks.start(async move {
-            let (key, end) = root().below(&["lock"]);
+            let (key, end) = ROOT.below(&["lock"]);
             let mut changes = store.watch(key, end, from).await.unwrap();
 
             while let Ok(change) = changes.next().await {
                 let deleted = change.events.iter().filter(|event| event.r#type() == EventType::Delete);
                 let keys: Vec<&[u8]> =
                     deleted.filter_map(|event| Some(&event.kv.as_ref()?.key[..])).collect();
-                let names: BTreeSet<String> =
-                    keys.iter().filter_map(|key| Some(part(&root(), key)?.0)).collect();
+                let names: BTreeSet<String> = keys.iter().filter_map(|key| Some(part(key)?.0)).collect();
                 for name in names {
-                    lock::reconcile_after(&store, &root(), &name, &keys, NOW).await.unwrap();
+                    lock::reconcile_after(&store, &name, &keys, NOW).await.unwrap();
                 }
             }
         });
     }
 
     pub fn acquire(&self, request: LockRequest) -> Result<Acquired, Error> {
-        self.run(|store| async move { lock::acquire(&store, &root(), request, true).await })
+        self.run(|store| async move { lock::acquire(&store, request, true).await })
     }
 
     pub fn try_acquire(&self, request: LockRequest) -> Result<Acquired, Error> {
-        self.run(|store| async move { lock::acquire(&store, &root(), request, false).await })
+        self.run(|store| async move { lock::acquire(&store, request, false).await })
     }
 
     /// Acquires a lock that must be available. Returns the grant.
@@ -111,16 +106,16 @@ impl Fixture {
     pub fn wait(&mut self, ticket: &QueuePlace) -> TaskHandle<Result<Waited, Failure>> {
         let store = self.store.clone();
         let ticket = ticket.clone();
-        self.tasks.start(async move { lock::wait(&store, &root(), &ticket).await })
+        self.tasks.start(async move { lock::wait(&store, &ticket).await })
     }
 
     /// Starts a client that acquires the locks and waits as long as necessary.
     pub fn start(&mut self, request: LockRequest) -> TaskHandle<Vec<LockGrant>> {
         let store = self.store.clone();
         self.tasks.start(async move {
-            match lock::acquire(&store, &root(), request, true).await.unwrap() {
+            match lock::acquire(&store, request, true).await.unwrap() {
                 Acquired::Granted { grants, .. } => grants,
-                Acquired::Queued(ticket) => match lock::wait(&store, &root(), &ticket).await.unwrap() {
+                Acquired::Queued(ticket) => match lock::wait(&store, &ticket).await.unwrap() {
                     Waited::Granted { grants, .. } => grants,
                     Waited::Gone { .. } => Vec::new(),
                 },
@@ -133,28 +128,28 @@ impl Fixture {
     pub fn release(&self, name: &str, token: i64) -> bool {
         let name = name.to_owned();
         let released =
-            self.run(|store| async move { lock::release(&store, &root(), &name, token, None, 0).await });
+            self.run(|store| async move { lock::release(&store, &name, Token(token), None, 0).await });
         released.unwrap().is_some()
     }
 
     pub fn leave(&self, name: &str, session: i64, id: &str) -> bool {
         let name = name.to_owned();
         let owner = owner(session, id);
-        self.run(|store| async move { lock::leave(&store, &root(), &[name], &owner, 0).await.unwrap() })
+        self.run(|store| async move { lock::leave(&store, &[name], &owner, 0).await.unwrap() })
     }
 
     pub fn reconcile(&self, name: &str) {
         let name = name.to_owned();
-        self.run(|store| async move { lock::reconcile(&store, &root(), &name, NOW).await.unwrap() });
+        self.run(|store| async move { lock::reconcile(&store, &name, NOW).await.unwrap() });
     }
 
     pub fn snapshot(&self, name: &str) -> LockSnapshot {
-        LockSnapshot::of(self.store.keys(&root().below(&["lock", name]).0), name)
+        LockSnapshot::of(self.store.keys(&ROOT.below(&["lock", name]).0), name)
     }
 
     /// Returns whether no lock has left any keys.
     pub fn is_clean(&self) -> bool {
-        self.store.keys(&root().below(&["lock"]).0).is_empty()
+        self.store.keys(&ROOT.below(&["lock"]).0).is_empty()
     }
 }
 
@@ -176,7 +171,7 @@ impl LockSnapshot {
     pub fn of(keys: impl IntoIterator<Item = KeyValue>, name: &str) -> LockSnapshot {
         let mut snapshot = LockSnapshot::default();
         for kv in keys {
-            let Some((_, part)) = part(&root(), &kv.key).filter(|(lock_name, _)| lock_name == name) else {
+            let Some((_, part)) = part(&kv.key).filter(|(lock_name, _)| lock_name == name) else {
                 continue;
             };
             match part {

@@ -1,8 +1,9 @@
 //! Inspect, list and watch: the calls that tell users and storage services about locks.
 
+use tenure_recipes::Token;
 use tenure_recipes::lock::{self, LockUpdate};
 
-use super::fixture::{Fixture, NOW, exclusive, request, root, shared};
+use super::fixture::{Fixture, NOW, exclusive, request, shared};
 
 #[test]
 fn successor_grant_time_is_time_of_reconciliation() {
@@ -13,7 +14,7 @@ fn successor_grant_time_is_time_of_reconciliation() {
     fixture.store.expire(1);
     fixture.reconcile("x");
 
-    let inspected = fixture.run(|store| async move { lock::inspect(&store, &root(), "x", 0).await.unwrap() });
+    let inspected = fixture.run(|store| async move { lock::inspect(&store, "x", 0).await.unwrap() });
     let holder = &inspected.holders[0];
     assert_eq!((&*holder.owner_id, holder.since_unix_ms), ("b", NOW));
 }
@@ -28,7 +29,7 @@ fn inspect_lists_holders_and_waiters() {
     fixture.hold(request(2, "b", &[shared("x")]));
     fixture.queue(request(2, "w", &[exclusive("x"), exclusive("y")]));
 
-    let inspected = fixture.run(|store| async move { lock::inspect(&store, &root(), "x", 0).await.unwrap() });
+    let inspected = fixture.run(|store| async move { lock::inspect(&store, "x", 0).await.unwrap() });
     assert_eq!((inspected.lock.holder_count, inspected.lock.waiter_count), (2, 1));
     let holder = &inspected.holders[0];
     assert_eq!((&*holder.owner_id, holder.token, holder.since_unix_ms), ("a", grant.token, 5));
@@ -36,8 +37,7 @@ fn inspect_lists_holders_and_waiters() {
     assert_eq!(inspected.waiters[0].locks.len(), 2);
 
     let page = |after: &'static str| {
-        let listed =
-            fixture.run(move |store| async move { lock::list(&store, &root(), "", after, 1).await.unwrap() });
+        let listed = fixture.run(move |store| async move { lock::list(&store, "", after, 1).await.unwrap() });
         (listed.0.iter().map(|lock| lock.name.clone()).collect::<Vec<_>>(), listed.1)
     };
     assert_eq!(page(""), (vec!["x".to_owned()], true));
@@ -50,7 +50,7 @@ fn watch_updates_match_lock_summaries() {
     fixture.start_reconciler();
     fixture.hold(request(1, "a", &[exclusive("one")]));
 
-    let mut watch = Some(lock::watch(&fixture.store, &root(), "", true).unwrap());
+    let mut watch = Some(lock::watch(&fixture.store, "", true).unwrap());
     let mut next = |fixture: &mut Fixture| {
         let mut stream = watch.take().unwrap();
         let task = fixture.tasks.start(async move { (stream.next().await.unwrap(), stream) });
@@ -65,8 +65,7 @@ fn watch_updates_match_lock_summaries() {
     let compare = |fixture: &Fixture, update: &LockUpdate| {
         for lock in &update.locks {
             let name = lock.name.clone();
-            let mut summary =
-                fixture.run(|store| async move { lock::summary(&store, &root(), &name).await.unwrap() });
+            let mut summary = fixture.run(|store| async move { lock::summary(&store, &name).await.unwrap() });
             summary.delay = None;
             assert_eq!(*lock, summary);
         }
@@ -95,7 +94,7 @@ fn watch_updates_match_lock_summaries() {
 fn token_floor_rises_with_each_grant() {
     let mut fixture = Fixture::with_sessions(&[1]);
     let first = fixture.hold(request(1, "a", &[exclusive("x")]));
-    let mut stream = Some(lock::floor(&fixture.store, &root(), "x").unwrap());
+    let mut stream = Some(lock::floor(&fixture.store, "x").unwrap());
     let mut next = |fixture: &mut Fixture| {
         let mut floor = stream.take().unwrap();
         let task = fixture.tasks.start(async move { (floor.next().await.unwrap().0, floor) });
@@ -105,20 +104,20 @@ fn token_floor_rises_with_each_grant() {
         value
     };
 
-    assert_eq!(next(&mut fixture), first.token);
+    assert_eq!(next(&mut fixture), Token(first.token));
     let check = |fixture: &Fixture, token| {
-        fixture.run(move |store| async move { lock::check(&store, &root(), "x", token, None).await.unwrap() })
+        fixture.run(move |store| async move { lock::check(&store, "x", token, None).await.unwrap() })
     };
-    assert!(check(&fixture, first.token).current);
+    assert!(check(&fixture, Token(first.token)).current);
 
     fixture.queue(request(1, "b", &[exclusive("x")]));
     fixture.release("x", first.token);
     let second = fixture.store.revision();
-    assert_eq!(next(&mut fixture), second);
-    assert!(!check(&fixture, first.token).current && check(&fixture, second).current);
+    assert_eq!(next(&mut fixture), Token(second));
+    assert!(!check(&fixture, Token(first.token)).current && check(&fixture, Token(second)).current);
 
     fixture.release("x", second);
-    assert!(next(&mut fixture) > second, "all tokens of a free lock are stale");
-    let freed = check(&fixture, second);
-    assert!(!freed.current && freed.floor > second);
+    assert!(next(&mut fixture) > Token(second), "all tokens of a free lock are stale");
+    let freed = check(&fixture, Token(second));
+    assert!(!freed.current && freed.floor > Token(second));
 }

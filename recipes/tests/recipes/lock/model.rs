@@ -7,9 +7,9 @@
 
 use tenure_proto::tenure::v1::{LockMode, LockSpec};
 use tenure_recipes::lock::{self, Acquired, LockRequest, Waited};
-use tenure_recipes::{Error, Primitives, Reason};
+use tenure_recipes::{Error, Primitives, Reason, Token};
 
-use super::fixture::{Fixture, LockSnapshot, exclusive, owner, permits, root, shared};
+use super::fixture::{Fixture, LockSnapshot, exclusive, owner, permits, shared};
 use crate::support::Fault;
 use crate::support::explore::{Gated, Rules, SystemState, random_walk};
 
@@ -112,7 +112,7 @@ impl Model {
         snapshot.check(name, true);
 
         let mut held: Vec<ClientId> =
-            snapshot.holders.iter().map(|(owner, ..)| (owner.session, owner.id.clone())).collect();
+            snapshot.holders.iter().map(|(owner, ..)| (owner.session.0, owner.id.clone())).collect();
         held.sort();
         let matching = self.holding.iter().filter(|(_, spec)| spec.name == name);
         let mut expected: Vec<ClientId> = matching.map(|(client, _)| client.clone()).collect();
@@ -120,7 +120,7 @@ impl Model {
         assert_eq!(held, expected, "holders of {name} after {trace:#?}");
 
         let queued: Vec<ClientId> =
-            snapshot.waiters.iter().map(|(owner, _)| (owner.session, owner.id.clone())).collect();
+            snapshot.waiters.iter().map(|(owner, _)| (owner.session.0, owner.id.clone())).collect();
         let matching = self.waiting.iter().filter(|(_, specs)| specs.iter().any(|spec| spec.name == name));
         assert_eq!(
             queued,
@@ -191,9 +191,8 @@ fn random_action(rng: &mut Rng, fixture: &Fixture, model: &mut Model, trace: &mu
             trace.push(format!("{client:?} leaves {name}"));
             let names = vec![name.clone()];
             let owner = owner(client.0, &client.1);
-            fixture.run(|store| async move {
-                while lock::leave(&store, &root(), &names, &owner, 0).await.is_err() {}
-            });
+            fixture
+                .run(|store| async move { while lock::leave(&store, &names, &owner, 0).await.is_err() {} });
             model.leave(&client, &name);
         }
         _ => {
@@ -212,7 +211,7 @@ fn random_action(rng: &mut Rng, fixture: &Fixture, model: &mut Model, trace: &mu
 /// Completes due transitions as the reconciler does, before any client can call again.
 async fn reconcile_all(store: &crate::support::Store) {
     for name in NAMES {
-        lock::reconcile(store, &root(), name, 0).await.unwrap();
+        lock::reconcile(store, name, 0).await.unwrap();
     }
 }
 
@@ -220,9 +219,9 @@ async fn reconcile_all(store: &crate::support::Store) {
 async fn take_turns(store: Gated, session: i64, turns: Vec<Vec<LockSpec>>) {
     for specs in turns {
         let request = LockRequest { locks: specs, owner: owner(session, "o"), ..LockRequest::default() };
-        let grants = match lock::acquire(&store, &root(), request, true).await {
+        let grants = match lock::acquire(&store, request, true).await {
             Ok(Acquired::Granted { grants, .. }) => grants,
-            Ok(Acquired::Queued(ticket)) => match lock::wait(&store, &root(), &ticket).await.unwrap() {
+            Ok(Acquired::Queued(ticket)) => match lock::wait(&store, &ticket).await.unwrap() {
                 Waited::Granted { grants, .. } => grants,
                 Waited::Gone { .. } => return,
             },
@@ -232,7 +231,7 @@ async fn take_turns(store: Gated, session: i64, turns: Vec<Vec<LockSpec>>) {
 
         for grant in grants {
             let owner = owner(session, "o");
-            lock::release(&store, &root(), &grant.name, grant.token, Some(&owner), 0).await.unwrap();
+            lock::release(&store, &grant.name, Token(grant.token), Some(&owner), 0).await.unwrap();
         }
     }
 }
@@ -256,7 +255,7 @@ fn six_concurrent_clients_finish_despite_expirations() {
 
         let reconcile = |store: Gated| async move {
             for name in NAMES {
-                lock::reconcile(&store, &root(), name, 0).await.unwrap();
+                lock::reconcile(&store, name, 0).await.unwrap();
             }
         };
         random_walk(

@@ -4,28 +4,27 @@ use prost::Message;
 use tenure_proto::etcdserverpb::request_op::Request;
 use tenure_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
 use tenure_proto::tenure::v1::{LockMode, LockRecord};
-use tenure_recipes::Primitives;
 use tenure_recipes::lock::{self, BreakRequest, Converted, LockRequest, Owner};
+use tenure_recipes::{Primitives, Token};
 
-use crate::lock::fixture::{Fixture, exclusive, owner, permits, request, root, shared};
+use crate::lock::fixture::{Fixture, exclusive, owner, permits, request, shared};
 
 /// Asserts that no call finds a grant of lock `x` by this token and owner, or changes anything.
 fn assert_no_grant(fixture: &Fixture, token: i64, owner: Option<Owner>) {
     let revision = fixture.store.revision();
 
     fixture.run(|store| async move {
-        let root = &root();
         let owner = owner.as_ref();
         let at_once = BreakRequest { skip_delay: true, ..BreakRequest::default() };
 
-        assert!(!lock::check(&store, root, "x", token, owner).await.unwrap().current);
-        assert!(!lock::request_release(&store, root, "x", token, owner, &Default::default()).await.unwrap());
+        assert!(!lock::check(&store, "x", Token(token), owner).await.unwrap().current);
+        assert!(!lock::request_release(&store, "x", Token(token), owner, &Default::default()).await.unwrap());
         for mode in [LockMode::Exclusive, LockMode::Shared] {
-            let converted = lock::convert(&store, root, "x", token, mode, owner, 0).await.unwrap();
+            let converted = lock::convert(&store, "x", Token(token), mode, owner, 0).await.unwrap();
             assert!(matches!(converted, Converted::NotCurrent { .. }), "{converted:?}");
         }
-        assert_eq!(lock::break_grant(&store, root, "x", token, owner, &at_once).await.unwrap(), None);
-        assert_eq!(lock::release(&store, root, "x", token, owner, 0).await.unwrap(), None);
+        assert_eq!(lock::break_grant(&store, "x", Token(token), owner, &at_once).await.unwrap(), None);
+        assert_eq!(lock::release(&store, "x", Token(token), owner, 0).await.unwrap(), None);
     });
 
     assert_eq!(fixture.store.revision(), revision);
@@ -35,7 +34,7 @@ fn break_grant(fixture: &Fixture, token: i64, owner: Owner) {
     fixture.run(|store| async move {
         let request = BreakRequest::default();
         assert!(
-            lock::break_grant(&store, &root(), "x", token, Some(&owner), &request).await.unwrap().is_some()
+            lock::break_grant(&store, "x", Token(token), Some(&owner), &request).await.unwrap().is_some()
         );
     });
 }

@@ -7,9 +7,9 @@ use tenure_proto::tenure::v1::{CampaignRequest, DeposeRequest, Ended};
 use tenure_recipes::acquisitions::{self, LeaseKeys};
 use tenure_recipes::election::{self, Elections};
 use tenure_recipes::lock::{self, Acquired, BreakRequest, LockRequest};
-use tenure_recipes::{Error, Failure};
+use tenure_recipes::{Error, Failure, SessionId, Token};
 
-use crate::lock::fixture::{exclusive, permits, request, root};
+use crate::lock::fixture::{exclusive, permits, request};
 
 const NAME: &str = "x";
 const KINDS: [Kind; 3] = [Kind::Mutex, Kind::Semaphore, Kind::Election];
@@ -38,12 +38,12 @@ impl Kind {
                 acquisition_id,
                 ..Default::default()
             };
-            return Ok(Elections::new(store, root()).stand(&request).await?.guard.map(|guard| guard.token));
+            return Ok(Elections::new(store).stand(&request).await?.guard.map(|guard| guard.token));
         }
 
         let spec = if self == Kind::Mutex { exclusive(NAME) } else { permits(NAME, 2, 3) };
         let request = LockRequest { acquisition_id, notify: true, ..request(session, "o", &[spec]) };
-        match lock::acquire(&store, &root(), request, true).await? {
+        match lock::acquire(&store, request, true).await? {
             Acquired::Granted { grants, .. } => Ok(Some(grants[0].token)),
             Acquired::Queued(_) | Acquired::Busy { .. } => Ok(None),
         }
@@ -53,24 +53,24 @@ impl Kind {
     async fn revoke(self, store: impl LeaseKeys, token: i64, skip_delay: bool) -> Result<(), Error> {
         if self == Kind::Election {
             let request = DeposeRequest { name: NAME.into(), token, note: "stuck".into(), skip_delay };
-            return Elections::new(store, root()).depose(&request).await.map(|_| ());
+            return Elections::new(store).depose(&request).await.map(|_| ());
         }
 
         let request = BreakRequest { reason: "stuck".into(), skip_delay, ..Default::default() };
-        lock::break_grant(&store, &root(), NAME, token, None, &request).await.map(|_| ())
+        lock::break_grant(&store, NAME, Token(token), None, &request).await.map(|_| ())
     }
 }
 
 async fn kill(store: impl LeaseKeys, lease_id: i64, session: i64, skip_delay: bool) -> Result<(), Error> {
     let ended = Ended { session, reason: "stuck".into(), skip_delay, ..Default::default() };
-    acquisitions::kill(&store, &root(), lease_id, &ended).await.map(|_| ())
+    acquisitions::kill(&store, lease_id, &ended).await.map(|_| ())
 }
 
 async fn end(store: impl LeaseKeys, session: i64, id: i64) -> Result<(), Error> {
-    acquisitions::end(&store, &root(), session, &[id], 0).await
+    acquisitions::end(&store, SessionId(session), &[id], 0).await
 }
 
 async fn reconcile(store: impl LeaseKeys) -> Result<(), Failure> {
-    lock::reconcile(&store, &root(), NAME, 0).await?;
-    election::reconcile(&store, &root(), NAME).await
+    lock::reconcile(&store, NAME, 0).await?;
+    election::reconcile(&store, NAME).await
 }

@@ -146,12 +146,12 @@ fn readers_of_a_shared_view_are_charged_for_its_instances() {
     let registry = fixture.registry.on(store.with_views());
 
     run(async move {
-        let _view = registry.service_view(SERVICE).await.unwrap();
+        let _cached = registry.cached_service(SERVICE).await.unwrap();
         let before = store.calls();
         let services = Some(ServiceRange { which: Some(Which::Service(SERVICE.into())) });
         registry.lookup(LookupRequest { services, ..Default::default() }).await.unwrap();
         registry.list_services(ListServicesRequest::default()).await.unwrap();
-        registry.service_view(SERVICE).await.unwrap();
+        registry.cached_service(SERVICE).await.unwrap();
 
         let after = store.calls();
         let policies = 1;

@@ -311,14 +311,10 @@ fn idle_watch_survives_compaction() {
     fixture.populate(3);
     let consumer = fixture.consumer();
 
-    let other = tenure_recipes::registry::Registry::new(
-        fixture.store.clone(),
-        tenure_recipes::Root::at("/elsewhere/"),
-        fixture::dependencies(&fixture.wall_clock),
-    );
+    let other = fixture.registry.clone();
     run(async move {
         for incarnation in 1..50 {
-            let registration = Some(instance("0", incarnation));
+            let registration = Some(Registration { service: "other".into(), ..instance("0", incarnation) });
             let request = RegisterRequest { registration, takeover: true, ..Default::default() };
             other.register(request).await.unwrap();
         }

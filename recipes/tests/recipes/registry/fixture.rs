@@ -14,7 +14,7 @@ use tenure_proto::tenure::v1::{
     service_range, set_instance_request,
 };
 use tenure_recipes::registry::{Dependencies, KeyChange, Registry, ServiceCheck, Update, affected};
-use tenure_recipes::{Changes, Failure, Primitives, Root};
+use tenure_recipes::{Changes, Failure, Primitives, ROOT};
 
 use crate::support::{Store, Tasks, run};
 
@@ -32,7 +32,7 @@ impl Fixture {
     pub fn new() -> Fixture {
         let store = Store::default();
         let wall_clock = Arc::new(AtomicI64::new(1_000_000));
-        let registry = Registry::new(store.clone(), Root::server(), dependencies(&wall_clock));
+        let registry = Registry::new(store.clone(), dependencies(&wall_clock));
         Fixture { store, registry, tasks: Tasks::default(), wall_clock }
     }
 
@@ -253,8 +253,7 @@ pub async fn follow<P: Primitives>(
 
 /// Completes due transitions after each relevant change, as the leader does.
 pub async fn reconciler<P: Primitives>(store: P, registry: Registry<P>) -> Failure {
-    let root = Root::server();
-    let (from, to) = root.below(&[]);
+    let (from, to) = ROOT.below(&[]);
     let mut changes = store.watch(from, to, 1).await.unwrap();
     let mut failed_services = BTreeSet::new();
 
@@ -269,7 +268,7 @@ pub async fn reconciler<P: Primitives>(store: P, registry: Registry<P>) -> Failu
             Some((&event.kv.as_ref()?.key[..], kind))
         });
         let keys: Vec<&[u8]> = events.clone().map(|(key, _)| key).collect();
-        for (service, checks) in affected(&root, events) {
+        for (service, checks) in affected(events) {
             for check in checks {
                 // A failed attempt is repeated, for all keys, after the next relevant change.
                 let result = if check == ServiceCheck::Ended && !failed_services.remove(&service) {

@@ -15,7 +15,7 @@ use tenure_proto::tenure::v1::{
     Projection, RegisterRequest, Registration, ServicePolicy, SetInstanceRequest, SetServicePolicyRequest,
 };
 use tenure_recipes::registry::Registry;
-use tenure_recipes::{Error, Failure, Primitives, Root};
+use tenure_recipes::{Error, Failure, Primitives};
 
 use super::fixture;
 use super::fixture::{
@@ -322,8 +322,8 @@ fn run_interleaved(seed: u64) {
     let wall_clock = std::sync::Arc::default();
     let stepwise = Stepwise(store.clone());
     let dependencies = dependencies(&wall_clock);
-    let registry = Registry::new(stepwise.clone(), Root::server(), dependencies.clone());
-    let direct = Registry::new(store.clone(), Root::server(), dependencies);
+    let registry = Registry::new(stepwise.clone(), dependencies.clone());
+    let direct = Registry::new(store.clone(), dependencies);
     let mut tasks = Tasks::default();
     run(set_policy(direct.clone(), seed));
 

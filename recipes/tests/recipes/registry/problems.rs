@@ -8,7 +8,7 @@ use tenure_proto::tenure::v1::set_instance_request::Change;
 use tenure_proto::tenure::v1::{
     DeregisterRequest, Drain, Health, RegisterRequest, Registration, ServicePolicy,
 };
-use tenure_recipes::{EXPIRY_GRACE_MS, Primitives, Root};
+use tenure_recipes::{EXPIRY_GRACE_MS, Primitives};
 
 use super::fixture::{Fixture, SERVICE, instance};
 use crate::support::run;
@@ -25,7 +25,7 @@ fn all_keys(fixture: &Fixture) -> Vec<KeyValue> {
 }
 
 fn codes(fixture: &Fixture) -> Vec<Code> {
-    let mut examination = Examination::new(Root::server(), 0);
+    let mut examination = Examination::new(0);
     for kv in all_keys(fixture) {
         examination.add_key(&kv.key, || Some(kv.value));
     }

@@ -7,7 +7,6 @@ use tenure_proto::tenure::v1::{
     DeregisterRequest, Drain, Health, ListServicesRequest, RegisterRequest, Registration, ServicePolicy,
     SetInstanceRequest, SetServicePolicyRequest, heartbeat_result, register_response,
 };
-use tenure_recipes::Root;
 use tenure_recipes::registry::{Registry, ServiceCheck};
 
 use super::fixture::{Fixture, SERVICE, dependencies, endpoint, instance, into_naming};
@@ -19,7 +18,7 @@ pub const CALLS: usize = 40;
 const TTL: u64 = 15;
 
 pub fn stepwise_registry(fixture: &Fixture) -> Registry<Stepwise> {
-    Registry::new(Stepwise(fixture.store.clone()), Root::server(), disjoint_dependencies(fixture))
+    Registry::new(Stepwise(fixture.store.clone()), disjoint_dependencies(fixture))
 }
 
 /// Returns dependencies whose lease ids differ from those of the fixture.

@@ -13,21 +13,19 @@ use tenure_recipes::election::Elections;
 use super::inbox::{Inbox, quote, remark, words};
 use super::runner::{OPERATOR, Result, Script, complete};
 use super::sessions::Client;
-use crate::lock::fixture::root;
 use crate::support::Store;
 
 const ELECTION: &str = "db";
 
 impl Script {
     fn elections(&self) -> Elections<Store> {
-        Elections::new(self.store.clone(), root())
+        Elections::new(self.store.clone())
     }
 
     /// Enters a candidate, and opens the stream of its events.
     pub fn campaign(&mut self, client: &Client, args: &mut Args) -> Result<String> {
         let request = parse_candidate(client, args)?;
-        let campaign = complete(self.elections().campaign(&request))?;
-        let mut campaign = if args.flag("helping") { campaign.helping() } else { campaign };
+        let mut campaign = complete(self.elections().campaign(&request))?;
 
         let inbox = self.inbox.clone();
         let name = client.name.clone();

@@ -3,6 +3,7 @@
 use tenure_harness::script::Args;
 use tenure_proto::tenure::v1::lock_event::ReleaseRequested;
 use tenure_proto::tenure::v1::{LockGrant, LockHolder, LockMode, LockPolicy, LockSpec};
+use tenure_recipes::Token;
 use tenure_recipes::lock::{
     self, AcquireState, Acquired, BreakRequest, Converted, LockRequest, Owner, Waited,
 };
@@ -10,7 +11,7 @@ use tenure_recipes::lock::{
 use super::inbox::{Inbox, quote, remark, words};
 use super::runner::{Result, Script, UNIX_MS, complete};
 use super::sessions::Client;
-use crate::lock::fixture::{exclusive, owner, root};
+use crate::lock::fixture::{exclusive, owner};
 
 impl Client {
     fn owner(&self) -> Owner {
@@ -34,7 +35,7 @@ impl Script {
             ..LockRequest::default()
         };
 
-        let acquired = complete(lock::acquire(&self.store, &root(), request, may_queue))?;
+        let acquired = complete(lock::acquire(&self.store, request, may_queue))?;
         if is_tracked {
             self.follow_acquisitions(client)?;
         }
@@ -48,7 +49,7 @@ impl Script {
                 let inbox = self.inbox.clone();
                 let name = client.name.clone();
                 self.tasks.start(async move {
-                    let text = match lock::wait(&store, &root(), &place).await.unwrap() {
+                    let text = match lock::wait(&store, &place).await.unwrap() {
                         Waited::Granted { grants, .. } => describe_grants(&inbox, &grants),
                         Waited::Gone { .. } => "the wait ends without a grant".to_owned(),
                     };
@@ -63,13 +64,13 @@ impl Script {
         let name = args.string()?;
         let token = self.token(&client.name, &name, args)?;
 
-        let released = complete(lock::release(&self.store, &root(), &name, token, None, UNIX_MS))?;
+        let released = complete(lock::release(&self.store, &name, Token(token), None, UNIX_MS))?;
         Ok(released.map_or_else(|| not_current(token), |_| "released".to_owned()))
     }
 
     pub fn leave(&self, client: &Client, args: &mut Args) -> Result<String> {
         let names = [args.string()?];
-        let existed = complete(lock::leave(&self.store, &root(), &names, &client.owner(), UNIX_MS))?;
+        let existed = complete(lock::leave(&self.store, &names, &client.owner(), UNIX_MS))?;
         Ok(if existed { "left" } else { "neither holding nor waiting" }.to_owned())
     }
 
@@ -83,7 +84,7 @@ impl Script {
         let token = self.token(&client.name, &name, args)?;
 
         let owner = client.owner();
-        Ok(match complete(lock::convert(&self.store, &root(), &name, token, mode, Some(&owner), UNIX_MS))? {
+        Ok(match complete(lock::convert(&self.store, &name, Token(token), mode, Some(&owner), UNIX_MS))? {
             Converted::Granted { grant, .. } => describe_grants(&self.inbox, &[grant]),
             Converted::Busy { grant, .. } => format!("{name} is busy; token {} stays valid", grant.token),
             Converted::NotCurrent { .. } => not_current(token),
@@ -92,7 +93,7 @@ impl Script {
 
     /// Opens the stream of the states of the client's request for one lock.
     pub fn follow(&mut self, client: &Client, args: &mut Args) -> Result<String> {
-        let mut progress = lock::follow(&self.store, &root(), &args.string()?, &client.owner())?;
+        let mut progress = lock::follow(&self.store, &args.string()?, &client.owner())?;
         let inbox = self.inbox.clone();
         let name = client.name.clone();
 
@@ -115,7 +116,7 @@ impl Script {
 
     pub fn check(&self, args: &mut Args) -> Result<String> {
         let (name, token) = self.parse_grant(args)?;
-        let checked = complete(lock::check(&self.store, &root(), &name, token, None))?;
+        let checked = complete(lock::check(&self.store, &name, Token(token), None))?;
 
         let verdict = if checked.current { format!("token {token} is current") } else { not_current(token) };
         Ok(format!("{verdict}; tokens below {} are stale", checked.floor))
@@ -126,7 +127,7 @@ impl Script {
         let reason = args.named("reason").unwrap_or_default();
         let request = ReleaseRequested { reason, by: args.named("by").unwrap_or_default() };
 
-        let is_asked = complete(lock::request_release(&self.store, &root(), &name, token, None, &request))?;
+        let is_asked = complete(lock::request_release(&self.store, &name, Token(token), None, &request))?;
         Ok(if is_asked { "asked".to_owned() } else { not_current(token) })
     }
 
@@ -136,7 +137,7 @@ impl Script {
         let reason = args.named("reason").unwrap_or_default();
         let request = BreakRequest { reason, skip_delay, ..BreakRequest::default() };
 
-        let broken = complete(lock::break_grant(&self.store, &root(), &name, token, None, &request))?;
+        let broken = complete(lock::break_grant(&self.store, &name, Token(token), None, &request))?;
         Ok(broken.map_or_else(|| not_current(token), |_| "broken".to_owned()))
     }
 
@@ -148,14 +149,14 @@ impl Script {
             queue_max: args.named_number("queue_max")?.try_into()?,
         };
 
-        complete(lock::set_policy(&self.store, &root(), &name, &policy))?;
+        complete(lock::set_policy(&self.store, &name, &policy))?;
         Ok("the policy is set".to_owned())
     }
 
     pub fn inspect(&self, args: &mut Args) -> Result<String> {
         let name = args.string()?;
         let default_limit = 0;
-        let inspected = complete(lock::inspect(&self.store, &root(), &name, default_limit))?;
+        let inspected = complete(lock::inspect(&self.store, &name, default_limit))?;
 
         let describe = |holder: &LockHolder| {
             let client = self.client_name(&holder.owner_id, holder.session_id);

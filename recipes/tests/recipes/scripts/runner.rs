@@ -10,12 +10,12 @@ use goldenscript::{Block, Command, Context, Runner};
 use tenure_harness::script::Args;
 use tenure_proto::mvccpb::KeyValue;
 use tenure_recipes::layout::InternalKey;
-use tenure_recipes::{Changes, Error, Primitives, Refusal, election, lock};
+use tenure_recipes::{Changes, Error, Primitives, ROOT, Refusal, election, lock};
 
 use super::inbox::Inbox;
 use super::sessions::{Client, Session};
 use super::transitions::Edit;
-use crate::lock::fixture::{LockSnapshot, root};
+use crate::lock::fixture::LockSnapshot;
 use crate::support::store::StoreWatch;
 use crate::support::{Store, Tasks};
 
@@ -77,7 +77,7 @@ impl Script {
     pub fn new() -> Script {
         let store = Store::default();
         store.start_wall_clock();
-        let (from, to) = root().below(&[]);
+        let (from, to) = ROOT.below(&[]);
         let changes = complete(store.watch(from, to, store.revision() + 1)).unwrap();
 
         Script {
@@ -221,12 +221,12 @@ impl Script {
     fn reconcile(&mut self) -> Result<()> {
         let deleted = std::mem::take(&mut self.deleted);
         for key in &deleted {
-            match InternalKey::parse(&root(), key) {
+            match InternalKey::parse(key) {
                 Some(InternalKey::Lock(name, _)) => {
-                    complete(lock::reconcile_after(&self.store, &root(), &name, &deleted, UNIX_MS))?;
+                    complete(lock::reconcile_after(&self.store, &name, &deleted, UNIX_MS))?;
                 }
                 Some(InternalKey::Election(name, _)) => {
-                    complete(election::reconcile(&self.store, &root(), &name))?;
+                    complete(election::reconcile(&self.store, &name))?;
                 }
                 _ => {}
             }
@@ -260,13 +260,13 @@ impl Script {
 
     /// Checks the invariants of the keys of every lock.
     fn check_locks(&self) {
-        let keys = self.store.keys(&root().below(&["lock"]).0);
+        let keys = self.store.keys(&ROOT.below(&["lock"]).0);
         let names: BTreeSet<String> =
-            keys.iter().filter_map(|kv| Some(lock::keys::part(&root(), &kv.key)?.0)).collect();
+            keys.iter().filter_map(|kv| Some(lock::keys::part(&kv.key)?.0)).collect();
 
         for name in names {
             // The record of a lock counts a revoked holder until its barrier is gone.
-            let barriers = self.store.keys(&root().below(&["lock", &name, "revoked"]).0);
+            let barriers = self.store.keys(&ROOT.below(&["lock", &name, "revoked"]).0);
             let is_settled = self.has_reconciler && barriers.is_empty();
             LockSnapshot::of(keys.clone(), &name).check(&name, is_settled);
         }

@@ -5,11 +5,10 @@ use tenure_proto::etcdserverpb::TxnRequest;
 use tenure_proto::tenure::v1::{Acquisition, Ended, SessionReport};
 use tenure_recipes::session::OpenRequest;
 use tenure_recipes::tracking::revocation;
-use tenure_recipes::{Primitives, acquisitions, election, session};
+use tenure_recipes::{Primitives, ROOT, SessionId, acquisitions, election, session};
 
 use super::inbox::{Inbox, quote, remark, words};
 use super::runner::{Result, Script, UNIX_MS, complete};
-use crate::lock::fixture::root;
 
 const DEFAULT_TTL_S: i64 = 10;
 /// Session ids start here, so that they are recognisable in the text of a refusal.
@@ -80,7 +79,7 @@ impl Script {
                 self.sessions.push(Session { name: name.clone(), id, is_renewed: true, is_followed: false });
             }
             let id = self.session(&name)?.id;
-            complete(session::open(&self.store, &root(), id, &request))?;
+            complete(session::open(&self.store, id, &request))?;
         }
         Ok(())
     }
@@ -101,13 +100,13 @@ impl Script {
     /// Closes a session in the three steps of the server's `Sessions.Close`.
     pub fn close(&self, client: &Client) -> Result<String> {
         let session = client.session;
-        for kv in self.store.keys(&root().below(&["election"]).0).iter().filter(|kv| kv.lease == session) {
-            complete(election::leave(&self.store, &root(), &kv.key))?;
+        for kv in self.store.keys(&ROOT.below(&["election"]).0).iter().filter(|kv| kv.lease == session) {
+            complete(election::leave(&self.store, &kv.key))?;
         }
-        complete(acquisitions::acknowledge_all(&self.store, &root(), session, UNIX_MS))?;
+        complete(acquisitions::acknowledge_all(&self.store, SessionId(session), UNIX_MS))?;
 
         let unused_lease = session + END_RECORD_OFFSET;
-        let existed = complete(session::close(&self.store, &root(), unused_lease, session, UNIX_MS))?;
+        let existed = complete(session::close(&self.store, unused_lease, SessionId(session), UNIX_MS))?;
         Ok(if existed { "closed" } else { "the session had already ended" }.to_owned())
     }
 
@@ -116,15 +115,14 @@ impl Script {
         let reason = args.named("reason").unwrap_or_default();
         let ended = Ended { session, reason, skip_delay: args.flag("skip_delay"), ..Ended::default() };
 
-        let existed =
-            complete(acquisitions::kill(&self.store, &root(), session + END_RECORD_OFFSET, &ended))?;
+        let existed = complete(acquisitions::kill(&self.store, session + END_RECORD_OFFSET, &ended))?;
         Ok(if existed { "killed" } else { "the session had already ended" }.to_owned())
     }
 
     /// Says whether the server would confirm a renewal of the client's session.
     pub fn renew(&self, client: &Client, args: &mut Args) -> Result<String> {
         let has_report = !args.flag("plain");
-        if complete(revocation::is_untold(&self.store, &root(), client.session, has_report))? {
+        if complete(revocation::is_untold(&self.store, SessionId(client.session), has_report))? {
             return Ok("not renewed: the response could not tell of a revocation".to_owned());
         }
 
@@ -133,7 +131,7 @@ impl Script {
     }
 
     pub fn acquisitions(&self, client: &Client) -> Result<String> {
-        let report = complete(acquisitions::report(&self.store, &root(), client.session))?;
+        let report = complete(acquisitions::report(&self.store, SessionId(client.session)))?;
         Ok(describe_report(&self.inbox, report.as_ref()))
     }
 
@@ -144,7 +142,7 @@ impl Script {
             return Ok(());
         }
 
-        let mut reports = acquisitions::follow(&self.store, &root(), client.session);
+        let mut reports = acquisitions::follow(&self.store, SessionId(client.session));
         let mut report = complete(reports.read())?;
         let inbox = self.inbox.clone();
         self.tasks.start(async move {
@@ -163,7 +161,7 @@ impl Script {
             ids.push(id.parse()?);
         }
 
-        complete(acquisitions::end(&self.store, &root(), client.session, &ids, UNIX_MS))?;
+        complete(acquisitions::end(&self.store, SessionId(client.session), &ids, UNIX_MS))?;
         Ok("ended".to_owned())
     }
 

@@ -19,7 +19,6 @@ use super::elections::{describe_end, describe_merits, describe_phase};
 use super::inbox::{remark, words};
 use super::locks::describe_mode;
 use super::runner::{Script, complete};
-use crate::lock::fixture::root;
 
 /// The change of one key.
 pub struct Edit {
@@ -55,7 +54,7 @@ impl Edit {
         let mut edits = Vec::new();
         for event in &change.events {
             let kv = event.kv.clone().unwrap();
-            let Some(role) = InternalKey::parse(&root(), &kv.key) else { continue };
+            let Some(role) = InternalKey::parse(&kv.key) else { continue };
 
             edits.push(match event.r#type() {
                 EventType::Delete => {
@@ -136,7 +135,7 @@ impl Script {
     }
 
     fn owner_name(&self, owner: &Owner) -> String {
-        self.client_name(&owner.id, owner.session)
+        self.client_name(&owner.id, owner.session.0)
     }
 
     fn candidate_name(&self, edit: &Edit) -> String {

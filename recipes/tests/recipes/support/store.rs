@@ -16,13 +16,13 @@ use tenure_proto::etcdserverpb::{
 };
 use tenure_proto::mvccpb::KeyValue;
 use tenure_recipes::acquisitions::LeaseKeys;
-use tenure_recipes::{Cause, Change, Changes, Failure, Primitives, Root, TimeLeft, Turn, Views};
+use tenure_recipes::{Cause, Change, Changes, Failure, Primitives, RangeCache, TimeLeft, Turn};
 use tenure_state::solo::{Memory, Settings, Solo};
 use tenure_state::{LeaseId, Millis, Position, Refusal, Revision, StreamId};
 
 /// A server in memory. Clones share it.
 #[derive(Clone, Default)]
-pub struct Store(Arc<Mutex<Server>>, Option<Arc<Views>>);
+pub struct Store(Arc<Mutex<Server>>, Option<Arc<RangeCache>>);
 
 /// A fault injected into one transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +51,7 @@ pub struct Calls {
     pub changes: usize,
     /// Keys returned by all kinds of reads.
     pub keys: usize,
-    /// Entries of views that callers were charged for.
+    /// Entries of cached ranges that callers were charged for.
     pub charged: usize,
 }
 
@@ -109,10 +109,10 @@ impl Store {
         Store(Arc::new(Mutex::new(Server { solo, ..Server::default() })), None)
     }
 
-    /// Returns a handle whose readers share views. Changes are not recorded, so a view serves only
+    /// Returns a handle whose readers share ranges. Changes are not recorded, so a range serves only
     /// its own revision.
     pub fn with_views(&self) -> Store {
-        Store(self.0.clone(), Some(Arc::new(Views::new(Root::server(), 0, drop))))
+        Store(self.0.clone(), Some(Arc::new(RangeCache::new(0, drop))))
     }
 
     /// Injects `fault` into a later transaction, after `skip` others have passed.
@@ -297,7 +297,7 @@ impl Primitives for Store {
         Ok(value.map(|value| Box::new(OverlappingTurn(value)) as Box<dyn Turn>))
     }
 
-    fn views(&self) -> Option<&Views> {
+    fn range_cache(&self) -> Option<&RangeCache> {
         self.1.as_deref()
     }
 

@@ -16,7 +16,7 @@ use tenure_proto::internal::{Command, LeaseGrant, LeaseRevoke};
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::Session;
 use tenure_recipes::layout::{ElectionKey, InternalKey, LockKey};
-use tenure_recipes::{Root, SessionId, session};
+use tenure_recipes::{SessionId, session};
 use tenure_state::{Fatal, Key, Lease, LeaseId, LeaseOwner, Machine, Position, Records};
 use tenure_v2 as v2;
 
@@ -100,8 +100,7 @@ fn end_lease(id: LeaseId, lease: &Lease) -> Vec<Operation> {
     let mut operations: Vec<_> = nodes.map(|path| Operation::Txn(v2::expiry(&path))).collect();
 
     // Instances that were bound to the lease stay for one more TTL, in which they can register again.
-    let is_of_instance =
-        |key: &&Key| matches!(InternalKey::parse(&Root::server(), key), Some(InternalKey::Registry(_)));
+    let is_of_instance = |key: &&Key| matches!(InternalKey::parse(key), Some(InternalKey::Registry(_)));
     let mut instances = lease.keys.iter().filter(is_of_instance).peekable();
     if instances.peek().is_some() {
         let substitute = (crate::ids::truncate_digest(&Sha1::digest(id.0.to_be_bytes())) >> 1).cast_signed();
@@ -123,7 +122,7 @@ fn end_lease(id: LeaseId, lease: &Lease) -> Vec<Operation> {
 /// Returns whether a client may act as a holder under this lease. That includes a lease without keys,
 /// which may have got them later. The timers of locks, elections and the registry have no holder.
 fn is_of_holder(lease: &Lease, session_ttl_max_s: u64) -> bool {
-    let keys = || lease.keys.iter().map(|key| InternalKey::parse(&Root::server(), key));
+    let keys = || lease.keys.iter().map(|key| InternalKey::parse(key));
     if keys().flatten().any(|key| key.is_on_session()) {
         return ttl_s(lease) <= session_ttl_max_s;
     }
@@ -142,7 +141,7 @@ fn ttl_s(lease: &Lease) -> u64 {
 
 /// Describes a session, so that an operator can find its owner.
 fn describe(id: LeaseId, lease: &Lease, machine: &Machine, records: &dyn Records) -> String {
-    let grant = lease.keys.iter().find_map(|key| match InternalKey::parse(&Root::server(), key)? {
+    let grant = lease.keys.iter().find_map(|key| match InternalKey::parse(key)? {
         InternalKey::Lock(name, LockKey::Holder { .. }) => Some(format!(", holds the lock {name:?}")),
         InternalKey::Election(name, ElectionKey::Leader(_)) => Some(format!(", leads {name:?}")),
         _ => None,
@@ -158,7 +157,7 @@ fn describe(id: LeaseId, lease: &Lease, machine: &Machine, records: &dyn Records
 }
 
 fn host(id: LeaseId, machine: &Machine, records: &dyn Records) -> Option<String> {
-    let history = machine.index().get(&session::session_key(&Root::server(), SessionId(id.0)))?;
+    let history = machine.index().get(&session::session_key(SessionId(id.0)))?;
     let record = KeyValue::decode(machine.index().record(history, records).ok()?).ok()?;
     Session::decode(record.value).ok()?.labels.remove("host")
 }

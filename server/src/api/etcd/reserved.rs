@@ -10,13 +10,13 @@ use tenure_proto::etcdserverpb::response_op::Response;
 use tenure_proto::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse,
 };
-use tenure_recipes::Root;
+use tenure_recipes::ROOT;
 use tonic::Status;
 
 use crate::api::reason;
 
 /// The range of the reserved keys: the first key, and the end, which is excluded.
-static RESERVED: LazyLock<(Vec<u8>, Vec<u8>)> = LazyLock::new(|| Root::server().below(&[]));
+static RESERVED: LazyLock<(Vec<u8>, Vec<u8>)> = LazyLock::new(|| ROOT.below(&[]));
 
 /// Fails if `key` is reserved, and so must not be written by a client.
 pub fn check(key: &[u8]) -> Result<(), Status> {

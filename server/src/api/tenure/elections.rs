@@ -13,7 +13,7 @@ use tenure_proto::tenure::v1::campaign_event::{self, Event as CampaignUpdate};
 use tenure_proto::tenure::v1::election_event::{self, Event};
 use tenure_proto::tenure::v1::*;
 use tenure_recipes::election::{self, Campaign, Observation};
-use tenure_recipes::{Cause, Error, Failure, Root};
+use tenure_recipes::{Cause, Error, Failure};
 use tenure_state::{Revision, level};
 use tokio::sync::oneshot;
 use tonic::{Code, Request, Response, Status};
@@ -46,7 +46,7 @@ pub struct ElectionsService {
 }
 
 fn elections(store: &LocalStore) -> Elections {
-    Elections::new(store.clone(), Root::server())
+    Elections::new(store.clone())
 }
 
 impl ElectionsService {

@@ -7,7 +7,7 @@ use tenure_proto::job::RunState;
 use tenure_proto::tenure::v1::job_run::State;
 use tenure_proto::tenure::v1::*;
 use tenure_recipes::job::{self, Latest, Runner, Slot, Start, overdue_unix_ms};
-use tenure_recipes::{Root, Token, lock};
+use tenure_recipes::{Token, lock};
 use tonic::{Request, Response, Status};
 
 use crate::api::claims;
@@ -21,9 +21,8 @@ use crate::node::LocalStore;
 const PERIOD_MAX_S: i64 = 366 * 86_400;
 
 pub struct JobsService {
-    headers: Headers,
-    store: ClientStore,
-    root: Root,
+    pub headers: Headers,
+    pub store: ClientStore,
 }
 
 #[tonic::async_trait]
@@ -61,7 +60,7 @@ impl Jobs for JobsService {
 
         let slot = slot_of(&trigger.unwrap_or_default())?;
         let runner = Runner { host, pid, token, unix_ms: self.store.unix_ms() };
-        let start = job::start(&store, &self.root, &name, &slot, &runner).await;
+        let start = job::start(&store, &name, &slot, &runner).await;
 
         let (started, latest, warning) = match start.map_err(reason::from_error)? {
             Start::Started(run) => (true, Latest { run, is_interrupted: false }, String::new()),
@@ -79,7 +78,7 @@ impl Jobs for JobsService {
         let request = request.into_inner();
         let store = self.store_for_holder(&author, &request.name, Token(request.token)).await?;
 
-        let finished = job::finish(&store, &self.root, &request, self.store.unix_ms()).await;
+        let finished = job::finish(&store, &request, self.store.unix_ms()).await;
         let latest = Latest { run: finished.map_err(reason::from_error)?, is_interrupted: false };
         Ok(Response::new(FinishJobResponse { header: self.header(), run: Some(run_message(latest)) }))
     }
@@ -95,13 +94,9 @@ impl Jobs for JobsService {
 }
 
 impl JobsService {
-    pub fn new(headers: Headers, store: ClientStore) -> JobsService {
-        JobsService { headers, store, root: Root::server() }
-    }
-
     async fn read(&self, author: &Author, name: &str) -> Result<Option<Latest>, Status> {
         let store = self.store.open(author, claims::to_read_job(name)).await?;
-        claims::confirmed(&store, job::inspect(&store, &self.root, name).await).await
+        claims::confirmed(&store, job::inspect(&store, name).await).await
     }
 
     /// Checks that the caller may run the job and use the session that holds `token`. Returns a
@@ -114,7 +109,7 @@ impl JobsService {
     ) -> Result<LocalStore, Status> {
         let claims = claims::to_run_job(name);
         let store = self.store.open(author, claims.clone()).await?;
-        let holder = lock::holder(&store, &self.root, name, token).await.map_err(reason::from_error)?;
+        let holder = lock::holder(&store, name, token).await.map_err(reason::from_error)?;
 
         let claims = claims::with_session(claims, holder.map_or(0, |owner| owner.session.lease()));
         self.store.open(author, claims).await

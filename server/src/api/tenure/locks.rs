@@ -14,7 +14,7 @@ use tenure_proto::tenure::v1::lock_event::ReleaseRequested;
 use tenure_proto::tenure::v1::release_lock_response::Outcome as ReleaseOutcome;
 use tenure_proto::tenure::v1::*;
 use tenure_recipes::lock::{self, LockRequest, Owner, Waited};
-use tenure_recipes::{Root, SessionId, Token};
+use tenure_recipes::{SessionId, Token};
 use tenure_state::Revision;
 use tonic::{Request, Response, Status};
 
@@ -35,7 +35,6 @@ const LEAVE_NAMES_MAX: usize = 128;
 pub struct LocksService {
     pub headers: Headers,
     pub store: ClientStore,
-    root: Root,
 }
 
 #[tonic::async_trait]
@@ -62,7 +61,7 @@ impl Locks for LocksService {
         let FollowLockRequest { name, session_id, owner_id } = request;
         let owner = Owner { session: SessionId(session_id), id: owner_id };
 
-        let progress = lock::follow(&store, &self.root, &name, &owner).map_err(reason::from_error)?;
+        let progress = lock::follow(&store, &name, &owner).map_err(reason::from_error)?;
         let events = streams::follow(self.headers.clone(), store.clone(), name, progress);
         Ok(Response::new(claims::stream_while_permitted(store, events)))
     }
@@ -87,7 +86,7 @@ impl Locks for LocksService {
         let claims = claims::to_hold(&author, names.iter().map(String::as_str), session_id);
         let store = self.store.open(&author, claims).await?;
 
-        let result = lock::leave(&store, &self.root, &names, &owner, self.store.unix_ms()).await;
+        let result = lock::leave(&store, &names, &owner, self.store.unix_ms()).await;
         let left = result.map_err(reason::from_error)?;
         Ok(Response::new(LeaveLockResponse { header: self.header(), left }))
     }
@@ -106,7 +105,7 @@ impl Locks for LocksService {
         let store = self.store_for_owner(&author, &name, owner.as_ref()).await?;
 
         let unix_ms = self.store.unix_ms();
-        let converted = lock::convert(&store, &self.root, &name, token, mode, owner.as_ref(), unix_ms).await;
+        let converted = lock::convert(&store, &name, token, mode, owner.as_ref(), unix_ms).await;
         let (outcome, grant, revision) = match converted.map_err(reason::from_error)? {
             lock::Converted::Granted { grant, revision } => (ConvertOutcome::Granted, Some(grant), revision),
             lock::Converted::Busy { grant, revision } => (ConvertOutcome::Busy, Some(grant), revision),
@@ -128,7 +127,7 @@ impl Locks for LocksService {
             self.store.open_for(request, |request| claims::to_read(LOCK, &request.name)).await?;
 
         let read = || async {
-            let inspected = lock::inspect(&store, &self.root, &request.name, request.limit).await;
+            let inspected = lock::inspect(&store, &request.name, request.limit).await;
             let lock::Inspected { lock, holders, waiters, policy, revision } =
                 claims::confirmed(&store, inspected).await?;
             let header = self.header_at(revision);
@@ -142,7 +141,7 @@ impl Locks for LocksService {
             self.store.open_for(request, |request| claims::to_list(LOCK, &request.prefix)).await?;
 
         let read = || async {
-            let listed = lock::list(&store, &self.root, &request.prefix, &request.after, request.limit).await;
+            let listed = lock::list(&store, &request.prefix, &request.after, request.limit).await;
             let (locks, more, revision) = claims::confirmed(&store, listed).await?;
             Ok(ListLocksResponse { header: self.header_at(revision), locks, more })
         };
@@ -156,8 +155,7 @@ impl Locks for LocksService {
         let to_select = if request.get_ref().prefix { claims::to_list } else { claims::to_read };
         let (store, request) = self.store.open_for(request, |request| to_select(LOCK, &request.name)).await?;
 
-        let watch =
-            lock::watch(&store, &self.root, &request.name, request.prefix).map_err(reason::from_error)?;
+        let watch = lock::watch(&store, &request.name, request.prefix).map_err(reason::from_error)?;
         let events = streams::watch(self.headers.clone(), self.store.budget().clone(), watch);
         Ok(reply::streaming(claims::stream_while_permitted(store, events)))
     }
@@ -170,8 +168,7 @@ impl Locks for LocksService {
             self.store.open_for(request, |request| claims::to_read(LOCK, &request.name)).await?;
         let owner = explicit_owner(request.session_id, request.owner_id);
 
-        let checked =
-            lock::check(&store, &self.root, &request.name, Token(request.token), owner.as_ref()).await;
+        let checked = lock::check(&store, &request.name, Token(request.token), owner.as_ref()).await;
         let lock::Checked { current, floor, revision } = claims::confirmed(&store, checked).await?;
         Ok(Response::new(CheckLockTokenResponse {
             header: self.header_at(revision),
@@ -187,7 +184,7 @@ impl Locks for LocksService {
         let (store, request) =
             self.store.open_for(request, |request| claims::to_read(LOCK, &request.name)).await?;
 
-        let floor = lock::floor(&store, &self.root, &request.name).map_err(reason::from_error)?;
+        let floor = lock::floor(&store, &request.name).map_err(reason::from_error)?;
         let floors = streams::floor(self.headers.clone(), floor);
         Ok(Response::new(claims::stream_while_permitted(store, floors)))
     }
@@ -203,8 +200,7 @@ impl Locks for LocksService {
         let store = self.store.open(&author, claims::to_write(LOCK, &name)).await?;
 
         let notice = ReleaseRequested { reason, by };
-        let requested =
-            lock::request_release(&store, &self.root, &name, Token(token), owner.as_ref(), &notice).await;
+        let requested = lock::request_release(&store, &name, Token(token), owner.as_ref(), &notice).await;
         let requested = requested.map_err(reason::from_error)?;
         Ok(Response::new(RequestLockReleaseResponse { header: self.header(), asked: requested }))
     }
@@ -220,16 +216,14 @@ impl Locks for LocksService {
         let store = self.store.open(&author, claims::to_administer()).await?;
 
         let break_request = lock::BreakRequest { reason, by, skip_delay, unix_ms: self.store.unix_ms() };
-        let broken =
-            lock::break_grant(&store, &self.root, &name, Token(token), owner.as_ref(), &break_request).await;
+        let broken = lock::break_grant(&store, &name, Token(token), owner.as_ref(), &break_request).await;
         let broken = broken.map_err(reason::from_error)?.is_some();
         // Only now are the texts known to be within their limits.
         let lock::BreakRequest { reason, by, .. } = break_request;
         tracing::info!(name, token, reason, by, "breaking a lock at an operator's request");
 
         // Report how long the revoked grant may still block its successors.
-        let max_wait_s =
-            lock::revocation_wait_s(&store, &self.root, &name, Token(token), owner.as_ref()).await;
+        let max_wait_s = lock::revocation_wait_s(&store, &name, Token(token), owner.as_ref()).await;
         let max_wait_s = max_wait_s.map_err(reason::from_failure)?;
         Ok(Response::new(BreakLockResponse { header: self.header(), broken, max_wait_s }))
     }
@@ -243,21 +237,16 @@ impl Locks for LocksService {
 
         if let Some(policy) = &set {
             let store = self.store.open(&author, claims::to_administer()).await?;
-            lock::set_policy(&store, &self.root, &name, policy).await.map_err(reason::from_error)?;
+            lock::set_policy(&store, &name, policy).await.map_err(reason::from_error)?;
         }
 
         let store = self.store.open(&author, claims::to_read(LOCK, &name)).await?;
-        let (policy, revision) =
-            claims::confirmed(&store, lock::policy(&store, &self.root, &name).await).await?;
+        let (policy, revision) = claims::confirmed(&store, lock::policy(&store, &name).await).await?;
         Ok(Response::new(LockPolicyResponse { header: self.header_at(revision), policy: Some(policy) }))
     }
 }
 
 impl LocksService {
-    pub fn new(headers: Headers, store: ClientStore) -> LocksService {
-        LocksService { headers, store, root: Root::server() }
-    }
-
     /// Acquires locks. `charge` covers the request until that is known to be small.
     pub async fn acquire_as(
         &self,
@@ -313,8 +302,7 @@ impl LocksService {
 
         let unix_ms = self.store.unix_ms();
         let released =
-            lock::release_tracked(&store, &self.root, &name, token, owner.as_ref(), acquisition_id, unix_ms)
-                .await;
+            lock::release_tracked(&store, &name, token, owner.as_ref(), acquisition_id, unix_ms).await;
 
         let (outcome, header) = match released.map_err(reason::from_error)? {
             Some(revision) => (ReleaseOutcome::Released, self.header_at(revision)),
@@ -337,7 +325,7 @@ impl LocksService {
             return Ok(explicit);
         }
         let store = self.store_for_owner(author, name, None).await?;
-        let holder = lock::holder_matching(&store, &self.root, name, token, explicit.as_ref()).await;
+        let holder = lock::holder_matching(&store, name, token, explicit.as_ref()).await;
         Ok(holder.map_err(reason::from_error)?.or(explicit))
     }
 
@@ -370,9 +358,7 @@ impl LocksService {
             }
             Outcome::TimedOut { waiter } if pending.keep_place => {
                 let name = &waiter.locks[0].name;
-                let ahead = lock::ahead(store, &self.root, name, &waiter.number)
-                    .await
-                    .map_err(reason::from_failure)?;
+                let ahead = lock::ahead(store, name, &waiter.number).await.map_err(reason::from_failure)?;
                 let header = self.header();
                 let summary = self.summary(store, name).await?;
                 AcquireLockResponse { ahead, ..blocked_response(header, AcquireOutcome::Queued, summary) }
@@ -405,7 +391,7 @@ impl LocksService {
     }
 
     async fn summary(&self, store: &LocalStore, name: &str) -> Result<LockSummary, Status> {
-        lock::summary(store, &self.root, name).await.map_err(reason::from_failure)
+        lock::summary(store, name).await.map_err(reason::from_failure)
     }
 
     fn header(&self) -> Option<ResponseHeader> {

@@ -10,7 +10,7 @@ use tenure_proto::tenure::v1::retire_request::Subject;
 use tenure_proto::tenure::v1::{
     self, ListProblemsRequest, ListProblemsResponse, RetireRequest, RetireResponse,
 };
-use tenure_recipes::{Reason, Refusal, Root, job};
+use tenure_recipes::{Reason, Refusal, job};
 use tonic::{Request, Response, Status};
 
 use crate::api::claims::{self, ELECTION, LOCK, SERVICE};
@@ -78,7 +78,7 @@ impl problems_server::Problems for ProblemsService {
         let result = match &request.subject {
             Some(Subject::Service(name)) => registry.retire_service(name).await,
             Some(Subject::Host(name)) => registry.retire_host(name).await,
-            Some(Subject::Job(name)) => job::retire(&store, &Root::server(), name).await,
+            Some(Subject::Job(name)) => job::retire(&store, name).await,
             None => Err(Refusal::new(Reason::Invalid, "name a service, host or job to retire").into()),
         };
         let outcome = claims::confirmed(&store, result).await?.into();

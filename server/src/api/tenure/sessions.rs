@@ -13,7 +13,7 @@ use tenure_proto::tenure::v1::*;
 use tenure_recipes::acquisitions::{self, Reports};
 use tenure_recipes::tracking::revocation;
 use tenure_recipes::{
-    Changes, Error, Failure, Primitives, Refusal, Root, SessionId, check, election, session,
+    Changes, Error, Failure, Primitives, ROOT, Refusal, SessionId, check, election, session,
 };
 use tenure_state::{Access, LeaseId, Machine, Revision};
 use tokio::sync::watch;
@@ -128,7 +128,7 @@ impl Sessions for SessionService {
             self.store.open(&author, claims::with_session(Claims::default(), session.lease())).await?;
 
         // These reports extend no grant, and each follows a change that this member has applied.
-        let reports = acquisitions::follow(&store.caught_up(), &Root::server(), session);
+        let reports = acquisitions::follow(&store.caught_up(), session);
         let responses =
             stream::unfold(Some((self.clone(), store.clone(), reports)), move |state| async move {
                 let (service, store, mut reports) = state?;
@@ -188,7 +188,7 @@ impl Sessions for SessionService {
         let (store, request) = self.store.open_for(request, |_| claims::to_list("session", "")).await?;
         let limit = if request.limit == 0 { DEFAULT_PAGE_SIZE } else { request.limit };
 
-        let listed = session::list(&store, &Root::server(), SessionId(request.after), limit).await;
+        let listed = session::list(&store, SessionId(request.after), limit).await;
         let (sessions, next, revision) = claims::confirmed(&store, listed).await?;
 
         let header = Some(self.headers.at(Revision(revision)));
@@ -208,7 +208,7 @@ impl Sessions for SessionService {
         let killed = kill_session(store.clone(), end_record).await?;
 
         // Report how long the session's revoked grants may still block their successors.
-        let max_wait_s = revocation::session_wait_s(&store, &Root::server(), SessionId(session)).await;
+        let max_wait_s = revocation::session_wait_s(&store, SessionId(session)).await;
         let max_wait_s = max_wait_s.map_err(reason::from_failure)?;
         Ok(Response::new(KillSessionResponse { header: self.header(), killed, max_wait_s }))
     }
@@ -234,8 +234,7 @@ impl SessionService {
         let session = SessionId(session);
         let store = self.open_to_acknowledge(author, session).await?;
 
-        let ended =
-            acquisitions::end(&store, &Root::server(), session, &acquisition_ids, store.unix_ms()).await;
+        let ended = acquisitions::end(&store, session, &acquisition_ids, store.unix_ms()).await;
         ended.map_err(reason::from_error)?;
         Ok(EndAcquisitionsResponse { header: self.header() })
     }
@@ -248,7 +247,7 @@ impl SessionService {
         let store = self.store.open(author, required.clone()).await?;
 
         if self.store.is_auth_enabled() && !store.authorizer().has_opened(author, session.lease()) {
-            let barriers = acquisitions::barriers(&store, &Root::server(), session).await;
+            let barriers = acquisitions::barriers(&store, session).await;
             let barriers = barriers.map_err(reason::from_failure)?;
             required.keys.extend(barriers.iter().flat_map(|key| claims::to_write_key(key).keys));
             self.store.open(author, required).await?;
@@ -322,7 +321,7 @@ impl SessionService {
 async fn open(store: &LocalStore, request: &session::OpenRequest) -> Result<session::Opened, Status> {
     let attempt = |lease| {
         let (store, request) = (store.clone(), request.clone());
-        run_to_completion(async move { session::open(&store, &Root::server(), lease, &request).await })
+        run_to_completion(async move { session::open(&store, lease, &request).await })
     };
 
     let lease = store.next_lease_id();
@@ -345,7 +344,7 @@ async fn opened_by_other(
 ) -> Result<bool, Failure> {
     tokio::time::sleep(SLOW_OPEN).await;
 
-    let key = Root::server().key(&["opened", client_key]);
+    let key = ROOT.key(&["opened", client_key]);
     let mut changes = store.watch(key, Vec::new(), since.0 + 1).await?;
     loop {
         // A deletion has no lease.
@@ -361,20 +360,20 @@ async fn close(store: LocalStore, id: SessionId) -> Result<bool, Error> {
     // Resign and acknowledge revocations first, so that successors need not wait.
     resign(&store, id).await?;
     let unix_ms = store.unix_ms();
-    acquisitions::acknowledge_all(&store, &Root::server(), id, unix_ms).await?;
+    acquisitions::acknowledge_all(&store, id, unix_ms).await?;
 
     // The record of the session's end outlives the session, so it needs another lease.
     let end_record_lease = store.next_lease_id();
-    session::close(&store, &Root::server(), end_record_lease, id, unix_ms).await
+    session::close(&store, end_record_lease, id, unix_ms).await
 }
 
 /// Withdraws a session's candidates from all elections. Called before the lease is revoked, so
 /// that each successor takes over in the same revision and the history records why the term
 /// ended.
 async fn resign(store: &LocalStore, session: SessionId) -> Result<(), Error> {
-    let (elections, _) = Root::server().below(&["election"]);
+    let (elections, _) = ROOT.below(&["election"]);
     for key in store.keys_of_lease(session.lease(), &elections) {
-        election::leave(store, &Root::server(), &key).await?;
+        election::leave(store, &key).await?;
     }
     Ok(())
 }
@@ -436,7 +435,7 @@ async fn describe_renewal(
     let beat = Beat { session: session.0, ..Beat::default() };
     if ttl > 0 {
         let Some(store) = report_store else { return Ok(Beat { ttl, ..beat }) };
-        if let Some(report) = acquisitions::report(store, &Root::server(), session).await? {
+        if let Some(report) = acquisitions::report(store, session).await? {
             return Ok(Beat { ttl, report: Some(report), ..beat });
         }
     }
@@ -449,22 +448,21 @@ async fn describe_renewal(
 /// or unreadable, because the client must still learn that the session is gone.
 async fn end_record(store: &LocalStore, session: SessionId) -> Ended {
     let expired = Ended { session: session.0, how: ended::How::Expired.into(), ..Ended::default() };
-    session::ended(store, &Root::server(), session).await.ok().flatten().unwrap_or(expired)
+    session::ended(store, session).await.ok().flatten().unwrap_or(expired)
 }
 
 /// Looks up a session and its attached keys. For an ended session, returns why it ended.
 async fn find(store: &LocalStore, id: SessionId) -> Result<GetSessionResponse, Failure> {
-    let root = Root::server();
     let with_keys = true;
     let Some(lease) = store.lease(id.lease(), with_keys).await? else {
         return Ok(GetSessionResponse { ended: Some(end_record(store, id).await), ..Default::default() });
     };
 
     // A plain lease has no session record.
-    let recorded = session::get(store, &root, id).await?;
+    let recorded = session::get(store, id).await?;
     let session = recorded.unwrap_or(Session { id: id.0, ttl: lease.granted_s, ..Session::default() });
     let keys = lease.keys.into_iter();
-    let belongings = keys.filter_map(|key| session::belonging(&root, key)).collect();
+    let belongings = keys.filter_map(|key| session::belonging(key)).collect();
     Ok(GetSessionResponse {
         session: Some(session),
         remaining: lease.remaining_s,

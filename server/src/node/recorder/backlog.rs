@@ -343,7 +343,7 @@ mod tests {
         let main = backlog.reached + 1;
         let delete = |role: &[&str]| Event {
             record_id: RecordId { main, sub: 0, tombstone: true },
-            key: Root::server().key(&[&["lock", name], role].concat()).into(),
+            key: ROOT.key(&[&["lock", name], role].concat()).into(),
             record: Default::default(),
             previous: Previous::Record(Created { revision: token }.encode_to_vec().into()),
         };
@@ -355,7 +355,7 @@ mod tests {
     fn permit_that_passes_on_without_a_change_of_the_record_is_released() {
         let delete = |role: &str| Event {
             record_id: RecordId { main: 2, sub: 0, tombstone: true },
-            key: Root::server().key(&["lock", "pool", role, "1", "o"]).into(),
+            key: ROOT.key(&["lock", "pool", role, "1", "o"]).into(),
             record: Default::default(),
             previous: Previous::Nothing,
         };

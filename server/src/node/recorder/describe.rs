@@ -17,7 +17,7 @@ use tenure_proto::tenure::v1::{
     Tombstone,
 };
 use tenure_recipes::layout::{ElectionKey, InstanceKey, InternalKey, LockKey, RegistryKey};
-use tenure_recipes::{Root, check};
+use tenure_recipes::{ROOT, check};
 use tenure_state::{Previous, Records, Revision};
 
 use super::backlog::{Ending, Selected};
@@ -40,7 +40,7 @@ fn read_change(view: &View, change: &Selected) -> Vec<HistoryEntry> {
     };
     let previous = previous.and_then(|record| KeyValue::decode(record).ok()).unwrap_or_default();
 
-    let entries = match &InternalKey::parse(&Root::server(), &event.key) {
+    let entries = match &InternalKey::parse(&event.key) {
         None => Vec::from_iter(finished_run(change, &previous)),
         Some(InternalKey::Registry(RegistryKey::Instance { service, id, .. })) => {
             Vec::from_iter(reader.instance_change(service, id, change, &previous))
@@ -61,7 +61,7 @@ fn read_change(view: &View, change: &Selected) -> Vec<HistoryEntry> {
 /// departure.
 pub fn current(view: &View, key: &[u8]) -> Option<Vec<HistoryEntry>> {
     let reader = Reader { view, revision: view.machine().revision() };
-    let entries = match &InternalKey::parse(&Root::server(), key)? {
+    let entries = match &InternalKey::parse(key)? {
         InternalKey::Lock(name, LockKey::Holder { owner, .. }) => {
             let grant = grant(name, &owner.id, &reader.get(key)?);
             reader.unfinished_run(&grant).into_iter().chain([grant]).collect()
@@ -102,7 +102,7 @@ impl Reader<'_> {
     }
 
     fn get_internal(&self, segments: &[&str]) -> Option<KeyValue> {
-        self.get(&Root::server().key(segments))
+        self.get(&ROOT.key(segments))
     }
 
     fn ended_grant(&self, grant: HistoryEntry, session: &str, change: &Selected) -> Vec<HistoryEntry> {

@@ -9,7 +9,7 @@ use tenure_proto::internal::EventGap;
 use tenure_proto::tenure::v1::history_entry::{Kind, State};
 use tenure_proto::tenure::v1::history_gap::Cause;
 use tenure_proto::tenure::v1::{HistoryEntry, HistoryGap, ListHistoryRequest, ListHistoryResponse};
-use tenure_recipes::Root;
+use tenure_recipes::ROOT;
 use tenure_state::events::{Id, add_gap};
 use tenure_state::{Interval, Key, Machine, RecordId};
 
@@ -141,7 +141,7 @@ impl Query<'_> {
     /// Returns what has not ended, and a gap for each kind that has too many keys.
     fn current(&self) -> (Vec<HistoryEntry>, Vec<HistoryGap>) {
         let below = |segments: &[&str]| {
-            let (start, end) = Root::server().below(segments);
+            let (start, end) = ROOT.below(segments);
             Interval::new(&start, &end)
         };
         let holders: &[Kind] = &[Kind::Lock, Kind::Job];
@@ -150,7 +150,7 @@ impl Query<'_> {
             Some(name) => vec![
                 (holders, below(&["lock", name, "holder"])),
                 (holders, below(&["lock", name, "upgraded"])),
-                (&[Kind::Election], Interval::new(&Root::server().key(&["elections", name]), &[])),
+                (&[Kind::Election], Interval::new(&ROOT.key(&["elections", name]), &[])),
                 (&[Kind::Service], below(&["departures", name])),
                 (&[Kind::Service], below(&["registry", name, "instance"])),
             ],

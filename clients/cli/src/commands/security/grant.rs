@@ -4,7 +4,7 @@ use clap::{Args, ValueEnum};
 use tenure_client::Run;
 use tenure_client::proto::authpb::permission::Type;
 use tenure_client::proto::etcdserverpb::{AuthUserGetRequest, AuthUserGrantRoleRequest};
-use tenure_recipes::Root;
+use tenure_recipes::ROOT;
 
 use super::role::{KeyPermission, ensure_exists, grant_permission, new_permission};
 use crate::connection::Endpoints;
@@ -89,11 +89,7 @@ impl Resource {
             (key.into(), end)
         };
         let internal = |kind| {
-            if is_prefix {
-                Root::server().starting(&[kind], &self.name)
-            } else {
-                Root::server().below(&[kind, &self.name])
-            }
+            if is_prefix { ROOT.starting(&[kind], &self.name) } else { ROOT.below(&[kind, &self.name]) }
         };
 
         match self.kind {

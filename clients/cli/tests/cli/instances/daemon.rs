@@ -6,6 +6,7 @@ use std::process::Command;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use tenure_recipes::ROOT;
 
 use super::Registry;
 use crate::fixture::running::{Running, until};
@@ -60,7 +61,7 @@ fn post(registry: &Registry, path: &str, body: &Value) -> Value {
 
 /// Returns the number of times that the record of the instance `a` was written since it was created.
 fn writes(registry: &Registry, service: &str) -> i64 {
-    let key = tenure_recipes::Root::server().key(&["registry", service, "instance", "a"]);
+    let key = ROOT.key(&["registry", service, "instance", "a"]);
     let key = base64::Engine::encode(&base64::engine::general_purpose::STANDARD, key);
     post(registry, "/v3/kv/range", &json!({ "key": key }))["kvs"][0]["version"]
         .as_str()

@@ -9,7 +9,6 @@ use prost::Message;
 use tenure_proto::tenure::v1::election_policy::Preemption;
 use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::*;
-use tenure_recipes::Root;
 use tenure_recipes::election::{Elections, reconcile};
 
 use crate::election::fixture::{NAME, campaign, report, transfer};
@@ -174,7 +173,7 @@ impl Election {
     fn run<T: 'static>(&mut self, call: impl AsyncFnOnce(Elections<Gated>) -> T + Clone + 'static) -> T {
         self.store.run(|store| {
             let call = call.clone();
-            async move { call(Elections::new(store, Root::server())).await }
+            async move { call(Elections::new(store)).await }
         })
     }
 
@@ -187,7 +186,7 @@ impl Election {
 
     fn expire(&mut self, lease: i64) {
         self.store.expire(lease);
-        self.store.run(|store| async move { reconcile(&store, &Root::server(), NAME).await.unwrap() });
+        self.store.run(|store| async move { reconcile(&store, NAME).await.unwrap() });
     }
 
     fn observe(&mut self) {

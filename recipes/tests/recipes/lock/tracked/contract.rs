@@ -4,7 +4,7 @@
 use tenure_proto::tenure::v1::Acquisition;
 use tenure_proto::tenure::v1::acquisition::State;
 use tenure_recipes::tracking::revocation;
-use tenure_recipes::{Primitives, Reason};
+use tenure_recipes::{Primitives, Reason, SessionId};
 
 use super::*;
 use crate::lock::fixture::Fixture;
@@ -19,7 +19,7 @@ fn contended(kind: Kind) -> (Fixture, i64) {
 }
 
 fn report(fixture: &Fixture, session: i64) -> Vec<Acquisition> {
-    let report = fixture.run(|store| async move { acquisitions::report(&store, &root(), session).await });
+    let report = fixture.run(|store| async move { acquisitions::report(&store, SessionId(session)).await });
     report.unwrap().unwrap().acquisitions
 }
 
@@ -48,7 +48,7 @@ fn interrupted_revocation_blocks_successor_until_timer_expires() {
     fixture.run(|store| Kind::Mutex.revoke(store, token, false)).unwrap_err();
     assert_eq!(waiter_after(&fixture, 20), State::Waiting);
 
-    fixture.run(|store| async move { revocation::start_timers(&store, &root(), 1).await }).unwrap();
+    fixture.run(|store| async move { revocation::start_timers(&store, SessionId(1)).await }).unwrap();
     assert_eq!(waiter_after(&fixture, 11), State::Granted);
 }
 
@@ -77,7 +77,7 @@ fn many_waiters_are_removed_in_few_revisions() {
     fixture.queue(request(3, "last", &locks[1..2]));
 
     let before = fixture.store.revision();
-    fixture.run(|store| async move { acquisitions::end(&store, &root(), 2, &ids, 0).await }).unwrap();
+    fixture.run(|store| async move { acquisitions::end(&store, SessionId(2), &ids, 0).await }).unwrap();
     assert!(fixture.store.revision() - before <= 10);
     assert_eq!(fixture.snapshot("b").holder_ids(), ["last"]);
     for spec in &locks {

@@ -13,7 +13,7 @@ use tenure_proto::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnRes
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::acquisition::State;
 use tenure_recipes::tracking::revocation;
-use tenure_recipes::{Primitives, TimeLeft};
+use tenure_recipes::{Primitives, SessionId, TimeLeft};
 
 use super::*;
 use crate::lock::fixture::Fixture;
@@ -133,7 +133,7 @@ impl Simulation {
                 }
             }
             28..32 => self.start(async move { Ok(reconcile(store).await?) }),
-            32 => self.start(async move { Ok(revocation::start_timers(&store, &root(), session).await?) }),
+            32 => self.start(async move { Ok(revocation::start_timers(&store, SessionId(session)).await?) }),
             33..38 => {
                 self.now_ms += 1_300;
                 self.fixture.store.advance(1_300);
@@ -149,7 +149,7 @@ impl Simulation {
         let holders = self.holders.clone();
         self.start(async move {
             let Some(ttl_s) = store.keep_alive(session).await? else { return Ok(()) };
-            let report = acquisitions::report(&store, &root(), session).await?.unwrap_or_default();
+            let report = acquisitions::report(&store, SessionId(session)).await?.unwrap_or_default();
 
             let mut holders = holders.borrow_mut();
             let holder = holders.entry(session).or_default();

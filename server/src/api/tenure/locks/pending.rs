@@ -9,7 +9,7 @@ use futures::future::{BoxFuture, IntoStream};
 use futures::{FutureExt, StreamExt};
 use tenure_proto::tenure::v1::LockGrant;
 use tenure_recipes::lock::{self, Acquired, LockRequest, QueuePlace, Waited};
-use tenure_recipes::{Error, Failure, Root};
+use tenure_recipes::{Error, Failure};
 
 use crate::node::LocalStore;
 use crate::runtime::offload::{self, Job, Lane};
@@ -74,7 +74,6 @@ impl PendingAcquire {
     /// without limit. After a timeout the caller is still queued, until [`Self::leave_queue`] is
     /// called or `self` is dropped without `keep_place`.
     pub async fn acquire(&mut self, wait: Option<Duration>) -> Result<Outcome, Error> {
-        let root = Root::server();
         let mut timeout = std::pin::pin!(async {
             match wait {
                 Some(wait) => tokio::time::sleep(wait).await,
@@ -92,7 +91,7 @@ impl PendingAcquire {
             self.waiter = Some(waiter.clone());
             let outcome = tokio::select! {
                 biased;
-                outcome = Box::pin(lock::wait_unless_left(&self.store, &root, &waiter)) => outcome,
+                outcome = Box::pin(lock::wait_unless_left(&self.store, &waiter)) => outcome,
                 () = &mut timeout => return Ok(Outcome::TimedOut { waiter }),
             };
 
@@ -112,8 +111,7 @@ impl PendingAcquire {
     pub async fn leave_queue(&mut self) -> Result<Waited, Failure> {
         // Without a queue entry nothing is read, so there is no revision to report.
         let Some(waiter) = self.waiter.clone() else { return Ok(Waited::Gone { revision: 0 }) };
-        let outcome =
-            lock::abandon(&self.store.as_system(), &Root::server(), &waiter, self.store.unix_ms()).await;
+        let outcome = lock::abandon(&self.store.as_system(), &waiter, self.store.unix_ms()).await;
         self.waiter = None;
         outcome
     }
@@ -124,9 +122,7 @@ impl PendingAcquire {
         let request = self.request.clone();
         let may_queue = self.may_queue;
         let is_cancelled = self.is_cancelled.clone();
-        let acquire = async move {
-            lock::acquire_checked(&store, &Root::server(), &request, may_queue, &is_cancelled).await
-        };
+        let acquire = async move { lock::acquire_checked(&store, &request, may_queue, &is_cancelled).await };
 
         let acquired =
             self.attempt.insert(Job::new(Lane::Urgent, acquire.boxed().into_stream())).next().await;
@@ -168,7 +164,7 @@ impl Drop for PendingAcquire {
 /// [`DEQUEUE_ATTEMPTS_MAX`] attempts, and the waiter then ends with its session.
 async fn dequeue_with_retries(store: LocalStore, waiter: QueuePlace) {
     for _ in 0..DEQUEUE_ATTEMPTS_MAX {
-        match lock::abandon(&store, &Root::server(), &waiter, store.unix_ms()).await {
+        match lock::abandon(&store, &waiter, store.unix_ms()).await {
             Ok(_) => return,
             Err(failure) => {
                 tracing::debug!(%failure, "cannot remove a disconnected caller from the lock queue")

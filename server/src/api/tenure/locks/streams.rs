@@ -7,8 +7,8 @@ use prost::Message;
 use tenure_proto::etcdserverpb::ResponseHeader;
 use tenure_proto::tenure::v1::lock_event::{Event, Progress, Queued};
 use tenure_proto::tenure::v1::{LockEvent, LockTokenFloorResponse, WatchLocksResponse};
+use tenure_recipes::Failure;
 use tenure_recipes::lock::{self, AcquireProgress, AcquireState, Floor, LocksWatch};
-use tenure_recipes::{Failure, Root};
 use tenure_state::Revision;
 
 use crate::api::header::Headers;
@@ -59,11 +59,10 @@ async fn next_event(
 
 /// Converts an acquisition's state to an event. For a waiter, this reads its queue position.
 async fn to_event(store: &LocalStore, name: &str, acquire_state: AcquireState) -> Result<Event, Failure> {
-    let root = Root::server();
     Ok(match acquire_state {
         AcquireState::Queued(waiter) => {
-            let ahead = lock::ahead(store, &root, name, &waiter.number).await?;
-            let obstacle = Some(lock::summary(store, &root, name).await?);
+            let ahead = lock::ahead(store, name, &waiter.number).await?;
+            let obstacle = Some(lock::summary(store, name).await?);
             Event::Queued(Queued { ahead, obstacle })
         }
         AcquireState::Granted(grant) => Event::Granted(grant),

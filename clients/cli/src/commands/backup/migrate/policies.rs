@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use prost::Message;
 use tenure_client::proto::tenure::v1::*;
 use tenure_client::{Client, Error};
-use tenure_recipes::Root;
+use tenure_recipes::ROOT;
 
 use super::retry::with_retries;
 use super::rules::{CopyError, Existing};
@@ -124,13 +124,12 @@ fn differing(wanted: &Policies, actual: &Policies) -> Policies {
 /// Reads all policies of a cluster, from the keys that docs/reference/key-layout.md lists. Omits policies
 /// that equal the default.
 async fn read(client: &Client) -> Result<Policies, Error> {
-    let root = Root::server();
     let mut policies = Policies::new();
 
     for directory in ["lock", "elections", "services"] {
-        let (start, end) = root.below(&[directory]);
+        let (start, end) = ROOT.below(&[directory]);
         for pair in with_retries(|| pages::keys(client, start.clone(), &end)).await? {
-            let segments = root.segments(&pair.key).unwrap_or_default();
+            let segments = ROOT.segments(&pair.key).unwrap_or_default();
             if let Some((id, policy)) = decode(&segments, &pair.value)
                 && policy != policy.reset()
             {

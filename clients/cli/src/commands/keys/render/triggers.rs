@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::select_all;
 use tenure_client::Client;
-use tenure_recipes::Root;
+use tenure_recipes::ROOT;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::source::{FileVersion, file_version};
@@ -91,7 +91,7 @@ fn record_versions(files: &mut [(PathBuf, FileVersion)]) {
 
 /// Returns the ranges of keys whose changes can affect a dependency.
 fn key_ranges(dependency: &Dependency) -> Vec<KeyRange> {
-    let below = |segments: &[&str]| prefix_range(Root::server().below(segments).0);
+    let below = |segments: &[&str]| prefix_range(ROOT.below(segments).0);
     match dependency {
         // Appending a zero byte gives the next possible key, so the range has only `key`.
         Dependency::Key(key) => vec![(key.clone(), [key, &[0][..]].concat())],

@@ -4,7 +4,7 @@ use tenure_client::proto::authpb::Permission;
 use tenure_client::proto::authpb::permission::Type;
 use tenure_client::proto::etcdserverpb::{AuthRoleGetRequest, AuthStatusRequest, AuthUserGetRequest};
 use tenure_client::{Client, Error, end_of_prefix};
-use tenure_recipes::Root;
+use tenure_recipes::ROOT;
 use tenure_recipes::registry::projection_prefix;
 
 use crate::failure::Failure;
@@ -66,7 +66,7 @@ impl Scope {
     /// Reads the user's permissions and the registry's projections. Fails if no key with `prefix`
     /// can be examined.
     pub async fn read(client: &Client, prefix: &[u8]) -> Result<Scope, Failure> {
-        let (internal_start, internal_end) = Root::server().below(&[]);
+        let (internal_start, internal_end) = ROOT.below(&[]);
         let ordinary = [
             Range { start: FIRST_KEY.to_vec(), end: internal_start },
             Range { start: internal_end, end: UNBOUNDED.to_vec() },
