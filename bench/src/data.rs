@@ -5,6 +5,7 @@ use bytes::Bytes;
 use clap::Args;
 use rand::rngs::SmallRng;
 use rand::{Rng, RngExt};
+use tenure_proto::range::prefix_end;
 
 pub(crate) const KEY_BYTES: usize = 24;
 /// Size of the random data from which values are taken. A value is a slice of it, so creating one
@@ -59,7 +60,7 @@ impl Keys {
 
     /// Returns the first key and the range end that covers all keys.
     pub(crate) fn all(&self) -> (Bytes, Bytes) {
-        (self.numbered(0), prefix_end(self.prefix.as_bytes()))
+        (self.numbered(0), prefix_end(self.prefix.as_bytes()).into())
     }
 
     /// Returns the start key and range end of `span` consecutive keys. The range starts at a random
@@ -87,16 +88,6 @@ impl Keys {
         }
         key.into()
     }
-}
-
-/// Returns the smallest key after all keys with this prefix, or `\0` (no end) if there is none.
-pub(crate) fn prefix_end(prefix: &[u8]) -> Bytes {
-    let Some(offset) = prefix.iter().rposition(|byte| *byte < u8::MAX) else {
-        return Bytes::from_static(b"\0");
-    };
-    let mut end = prefix[..=offset].to_vec();
-    end[offset] += 1;
-    end.into()
 }
 
 /// Random values of one length.
@@ -150,13 +141,6 @@ mod tests {
 
         let (first, _) = keys.random_span(5000, &mut rng);
         assert_eq!(first, "k0000");
-    }
-
-    #[test]
-    fn prefix_end_sorts_after_all_keys_with_the_prefix() {
-        assert_eq!(prefix_end(b"a\xff"), "b");
-        assert_eq!(prefix_end(b"\xff"), "\0");
-        assert_eq!(prefix_end(b""), "\0");
     }
 
     #[test]

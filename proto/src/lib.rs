@@ -23,6 +23,7 @@
 
 pub mod job;
 mod quorum;
+pub mod range;
 pub mod registry;
 
 pub use quorum::majority;

@@ -2,6 +2,8 @@
 
 use std::borrow::Cow;
 
+use tenure_proto::range::prefix_end;
+
 /// The prefix of all keys of the recipes. Clients may read and watch below it, but not write.
 pub static ROOT: Root = Root(Cow::Borrowed(b"/_tenure/"));
 
@@ -41,7 +43,7 @@ impl Root {
     pub fn below(&self, segments: &[&str]) -> (Vec<u8>, Vec<u8>) {
         let key = self.key(segments);
         if segments.is_empty() {
-            return (key.clone(), end_of_prefix(key));
+            return (key.clone(), prefix_end(&key));
         }
         // `0` follows `/` in byte order.
         ([&key[..], b"/"].concat(), [&key[..], b"0"].concat())
@@ -52,7 +54,7 @@ impl Root {
         let mut segments = segments.to_vec();
         segments.push(prefix);
         let from = self.key(&segments);
-        let to = end_of_prefix(from.clone());
+        let to = prefix_end(&from);
         (from, to)
     }
 
@@ -61,18 +63,6 @@ impl Root {
         let rest = key.strip_prefix(&self.0[..])?;
         rest.split(|byte| *byte == b'/').map(unescape).collect()
     }
-}
-
-/// Returns the exclusive end of the range of keys that start with `prefix`. If the range has no
-/// upper bound, returns `\0`, as etcd expects.
-pub(crate) fn end_of_prefix(mut prefix: Vec<u8>) -> Vec<u8> {
-    while let Some(last) = prefix.pop() {
-        if last < 0xff {
-            prefix.push(last + 1);
-            return prefix;
-        }
-    }
-    vec![0]
 }
 
 /// Table of the bytes that [`escape`] replaces. Each key of a recipe is checked with it.
@@ -158,11 +148,6 @@ fn unescape(segment: &[u8]) -> Option<String> {
         name.push((high << 4 | low) as u8);
     }
     String::from_utf8(name).ok()
-}
-
-/// Returns the smallest key that sorts after `key`.
-pub fn key_after(key: &[u8]) -> Vec<u8> {
-    [key, &[0]].concat()
 }
 
 #[cfg(test)]

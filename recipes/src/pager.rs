@@ -2,8 +2,8 @@
 
 use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_proto::mvccpb::KeyValue;
+use tenure_proto::range::key_after;
 
-use crate::key::key_after;
 use crate::primitives::{Failure, Primitives};
 
 /// A read in progress. Only its first page can be linearizable: the member has applied that revision.

@@ -7,10 +7,11 @@ use bytes::Bytes;
 use prost::Message;
 use tenure_proto::etcdserverpb::{RangeRequest, TxnRequest};
 use tenure_proto::mvccpb::KeyValue;
+use tenure_proto::range::key_after;
 use tenure_proto::tenure::v1::{Belonging, Ended, Session, ended};
 
 use crate::check;
-use crate::key::{ROOT, key_after};
+use crate::key::ROOT;
 use crate::numbers::{HasSession, SessionId};
 use crate::primitives::{Failure, Primitives, grant_timer_lease};
 use crate::reads::{Freshness, ReadResults, Reads, range_request, read_keys};

@@ -19,7 +19,7 @@ use tonic::{Code, Status};
 use self::certificates::Certificates;
 use self::login::Login;
 use self::probe::Probe;
-pub use self::probe::{find_obstacle, lacks_leader, root_cause, waiting_reason};
+pub use self::probe::{find_obstacle, lacks_leader, waiting_reason};
 use crate::failure::{Failure, Obstacle};
 use crate::output::warn;
 

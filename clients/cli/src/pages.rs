@@ -5,6 +5,7 @@ use tenure_client::proto::tenure::v1::list_elections_response::Election;
 use tenure_client::proto::tenure::v1::service_range::Which;
 use tenure_client::proto::tenure::v1::*;
 use tenure_client::{Client, Error, Found};
+use tenure_proto::range::key_after;
 
 /// Number of items per request.
 const PAGE_SIZE: i64 = 1_000;
@@ -21,11 +22,6 @@ pub async fn read_all<Cursor, Page>(
         pages.push(read(cursor).await?);
     }
     Ok(pages)
-}
-
-/// Returns the smallest key after `key`.
-pub fn key_after(key: &[u8]) -> Vec<u8> {
-    [key, &[0]].concat()
 }
 
 /// Returns the key at which the rest of a range starts, or `None` after its last page.

@@ -15,6 +15,13 @@ mod rpc;
 
 pub use rpc::{Rpc, Signature};
 
+/// Returns the message of the innermost error, such as that of a refused connection. The errors in which
+/// tonic and hyper wrap it omit the cause.
+pub fn root_cause(error: &dyn std::error::Error) -> String {
+    let causes = std::iter::successors(error.source(), |&cause| cause.source());
+    causes.last().map_or_else(|| error.to_string(), ToString::to_string)
+}
+
 macro_rules! services {
     ($(#[$about:meta])* $module:ident, $package:literal) => {
         $(#[$about])*

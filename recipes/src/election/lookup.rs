@@ -1,6 +1,7 @@
 //! Read-only calls.
 
 use tenure_proto::etcdserverpb::RangeRequest;
+use tenure_proto::range::key_after;
 use tenure_proto::tenure::v1::election_leader_response::Pause;
 use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::list_elections_response::Election;
@@ -13,7 +14,7 @@ use super::keys::{Keys, Timer};
 use super::state::{self, Candidates, State};
 use super::{Elections, header, quorum, validate};
 use crate::guard;
-use crate::key::{ROOT, key_after};
+use crate::key::ROOT;
 use crate::numbers::{Epoch, HasEpoch, HasToken};
 use crate::primitives::{Failure, Primitives};
 use crate::reads::{Freshness, Reads, range_request};

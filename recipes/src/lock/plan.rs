@@ -27,6 +27,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use tenure_proto::range::key_after;
 use tenure_proto::tenure::v1::{
     LockHolderId, LockHolding, LockMark, LockMode, LockQueued, LockRecord, LockSpec,
 };
@@ -34,7 +35,6 @@ use tenure_proto::tenure::v1::{
 use super::keys::{Keys, ORIGINAL, Owner};
 use super::records::{QueueEntry, StoredRecord, encode_holding, is_only_counted, read_waiters};
 use super::request::{admits, exceeds_capacity};
-use crate::key::key_after;
 use crate::numbers::Token;
 use crate::planted::{self, Bug};
 use crate::primitives::{Failure, NO_LEASE, Primitives};

@@ -3,13 +3,14 @@
 
 use std::sync::Arc;
 
+use tenure_proto::range::prefix_end;
 use tenure_proto::tenure::v1::LockSummary;
 
 use super::inspect_many::Overview;
 use super::keys::KIND;
 use crate::cached_reads::{CachedRead, LATEST};
 use crate::check;
-use crate::key::{ROOT, end_of_prefix};
+use crate::key::ROOT;
 use crate::primitives::{Changes, Failure, Primitives};
 use crate::range_cache::CachedRange;
 use crate::reads::Freshness;
@@ -42,7 +43,7 @@ pub struct LockUpdate {
 pub fn watch<P: Primitives>(primitives: &P, name: &str, prefix: bool) -> Result<LocksWatch<P>, Error> {
     let range = if prefix {
         let from = ROOT.key(&[KIND, name]);
-        (from.clone(), end_of_prefix(from))
+        (from.clone(), prefix_end(&from))
     } else {
         check::name("lock", name)?;
         ROOT.below(&[KIND, name])

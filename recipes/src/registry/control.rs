@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_proto::mvccpb::KeyValue;
+use tenure_proto::range::key_after;
 use tenure_proto::tenure::v1::set_instance_request::{Change, Condition};
 use tenure_proto::tenure::v1::set_instance_response::Outcome;
 use tenure_proto::tenure::v1::{
@@ -20,7 +21,6 @@ use super::validate::{self, WEIGHT_MAX};
 use super::{Attempts, Registry, drain, overrides, projection, response_header};
 use crate::attempt::Attempt;
 use crate::check;
-use crate::key::key_after;
 use crate::pager::Pager;
 use crate::primitives::{Failure, NO_LEASE, Primitives};
 use crate::reads::{range_request, read_keys};

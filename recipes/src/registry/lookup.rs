@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_proto::mvccpb::KeyValue;
+use tenure_proto::range::key_after;
 use tenure_proto::tenure::v1::service_range::Which;
 use tenure_proto::tenure::v1::{
     Health, Instance, InstancePlace, ListServicesRequest, ListServicesResponse, LookupRequest,
@@ -18,7 +19,6 @@ use super::validate;
 use super::{Attempts, Registry, response_header};
 use crate::cached_reads::CachedRead;
 pub(super) use crate::cached_reads::LATEST;
-use crate::key::key_after;
 use crate::pager::Pager;
 use crate::primitives::{Failure, Primitives};
 use crate::range_cache::CachedRange;

@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tenure_harness::history::{Delivery, Event, Header, Moment, Watch};
-use tenure_state::{Interval, Revision, WatchSpec, prefix_end};
+use tenure_proto::range::prefix_end;
+use tenure_state::{Interval, Revision, WatchSpec};
 use tenured::node::Next;
 use tenured::runtime::ids::Rng;
 

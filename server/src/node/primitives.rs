@@ -12,11 +12,12 @@ use tenure_proto::etcdserverpb::{
 use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{Author, Claims, Command};
 use tenure_proto::mvccpb::{self, event::EventType};
+use tenure_proto::range::prefix_end;
 use tenure_recipes::{Cause, Change, Changes, Failure, Outage, Primitives, RangeCache, TimeLeft, Turn};
 use tenure_state::internal::Floors;
 use tenure_state::{
     Delivery, Event, Interval, LeaseId, LeaseOwner, Piece, RecordId, Refusal, Response, Revision, WatchSpec,
-    check, prefix_end, txn,
+    check, txn,
 };
 use tokio::sync::watch;
 

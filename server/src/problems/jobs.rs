@@ -5,9 +5,10 @@
 use std::sync::Arc;
 
 use tenure_proto::job::{Record, RunState};
+use tenure_proto::range::prefix_end;
 use tenure_recipes::lock::keys::Keys;
 use tenure_recipes::{check, job};
-use tenure_state::{Interval, prefix_end};
+use tenure_state::Interval;
 
 use super::scan;
 use crate::config::{Config, Trust};

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use tenure_problems::{Code, Problem};
+use tenure_proto::range::prefix_end;
 use tenure_recipes::ROOT;
-use tenure_state::{Interval, prefix_end};
+use tenure_state::Interval;
 
 use crate::config::{Config, Names};
 use crate::node::{Node, View};

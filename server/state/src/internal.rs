@@ -205,7 +205,7 @@ impl Machine {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::interval::prefix_end;
+    use tenure_proto::range::prefix_end;
 
     #[test]
     fn intervals_are_classified_by_internal_keys() {

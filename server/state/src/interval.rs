@@ -81,18 +81,3 @@ impl Span {
         (Bound::Included(&self.start), self.end.as_deref().map_or(Bound::Unbounded, Bound::Excluded))
     }
 }
-
-/// Returns the `range_end` that selects all keys with this prefix: the last byte that is not 0xff
-/// is increased and the rest dropped.
-pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
-    let mut end = prefix.to_vec();
-    while let Some(last) = end.pop() {
-        if last < 0xff {
-            end.push(last + 1);
-            return end;
-        }
-    }
-
-    // No key is greater than all keys with this prefix, so the range has no upper bound.
-    vec![0]
-}

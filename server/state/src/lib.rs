@@ -49,7 +49,7 @@ pub use compare::Comparison;
 pub use effort::Effort;
 pub use execution::{Commit, DeferredReads, Execution, Finished};
 pub use index::{History, Index, Newest};
-pub use interval::{Interval, prefix_end};
+pub use interval::Interval;
 pub use lease::{Lease, LeaseOwner, Leases, TTL_MAX_S};
 pub use lessor::{
     Checkpoint, LeaseTimers, Lessor, LessorLimits, MaxRemaining, Millis, QuorumReport, RecordStatus,

@@ -176,7 +176,7 @@ fn current_object(response: &TxnResponse) -> Option<&KeyValue> {
 }
 
 fn prefix_end(prefix: &str) -> Bytes {
-    tenure_state::prefix_end(prefix.as_bytes()).into()
+    tenure_proto::range::prefix_end(prefix.as_bytes()).into()
 }
 
 fn pod(number: usize) -> String {

@@ -9,6 +9,7 @@ use tenure_client::connect_to_address;
 use tenure_grpc::dial::{Lookup, OnFailure, Resolver};
 use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use tenure_grpc::health::health_client::HealthClient;
+use tenure_grpc::root_cause;
 use tenure_grpc::tenure_v1::members_client::MembersClient;
 use tenure_proto::etcdserverpb::StatusRequest;
 use tenure_proto::health::HealthCheckRequest;
@@ -127,13 +128,4 @@ async fn refusal(channel: Channel) -> Option<String> {
     let mut request = Request::new(ProbeRequest {});
     request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
     MembersClient::new(channel).probe(request).await.err().map(|status| status.message().to_owned())
-}
-
-/// Returns the message of the innermost error, because tonic's outer errors omit the cause.
-pub fn root_cause(error: &dyn std::error::Error) -> String {
-    let mut cause = error;
-    while let Some(source) = cause.source() {
-        cause = source;
-    }
-    cause.to_string()
 }

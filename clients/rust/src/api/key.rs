@@ -1,6 +1,7 @@
 //! Keys in the protocol's format.
 
 use bytes::Bytes;
+use tenure_proto::range::prefix_end;
 
 pub(crate) fn bytes(text: impl AsRef<[u8]>) -> Bytes {
     Bytes::copy_from_slice(text.as_ref())
@@ -15,13 +16,5 @@ pub(crate) fn range_of_prefix(prefix: Bytes) -> (Bytes, Bytes) {
 /// Returns the exclusive range end that selects all keys starting with `prefix`. For a prefix that
 /// is empty or all `0xff`, returns `\0`, which etcd treats as unbounded.
 pub fn end_of_prefix(prefix: &[u8]) -> Bytes {
-    // Increment the last byte that does not overflow, and drop the bytes after it.
-    let mut end = prefix.to_vec();
-    while let Some(last) = end.pop() {
-        if last < 0xff {
-            end.push(last + 1);
-            return end.into();
-        }
-    }
-    Bytes::from_static(&[0])
+    prefix_end(prefix).into()
 }

@@ -5,6 +5,7 @@ use std::error::Error as _;
 use std::iter::successors;
 
 use prost::Message;
+use tenure_grpc::root_cause;
 use tonic::{Code, ConnectError, Status};
 
 use super::hint::Hint;
@@ -292,13 +293,6 @@ fn never_sent(status: &Status) -> bool {
     causes.any(|error| {
         error.is::<ConnectError>() || error.downcast_ref().is_some_and(hyper::Error::is_canceled)
     })
-}
-
-/// Returns the message of the innermost error, usually an OS error. The errors that wrap it add
-/// nothing useful for users.
-fn root_cause(status: &Status) -> String {
-    let causes = successors(status.source(), |&error| error.source());
-    causes.last().unwrap_or(status).to_string()
 }
 
 /// Describes a lost response, with a hint if the symptoms point to an HTTP/1 proxy.

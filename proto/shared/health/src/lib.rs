@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use tenure_grpc::dial::{Lookup, OnFailure, Resolver};
 use tenure_grpc::health::health_client::HealthClient;
+use tenure_grpc::root_cause;
 use tenure_nss::lookups;
 use tenure_proto::health::HealthCheckRequest;
 use tenure_proto::health::health_check_response::ServingStatus;
@@ -83,7 +84,9 @@ pub async fn probe(
 
     let result = tokio::time::timeout(timeout, attempt).await;
     match result {
-        Ok(Err(error)) => Verdict::critical(root_cause(&*error)),
+        Ok(Err(error)) => {
+            Verdict::critical(root_cause(&*error).split(" (os error").next().unwrap_or_default())
+        }
         // A timeout counts only if there is no verdict yet.
         Ok(Ok(())) | Err(_) => verdict.unwrap_or_else(|| Verdict::timed_out(timeout)),
     }
@@ -122,16 +125,6 @@ async fn look_up(host: &str, port: u16) -> std::io::Result<Vec<SocketAddr>> {
     let lookup =
         move || -> Lookup<SocketAddr> { Box::pin(async move { lookups::resolve(&name, port).await }) };
     HOSTS.resolve((host.to_owned(), port), lookup).await
-}
-
-/// Returns the innermost error message, such as "Connection refused", without the OS error code.
-fn root_cause(mut error: &(dyn Error + 'static)) -> String {
-    while let Some(source) = error.source() {
-        error = source;
-    }
-
-    let text = error.to_string();
-    text.split(" (os error").next().unwrap_or_default().to_owned()
 }
 
 /// Formats `host:port`, with brackets around an IPv6 address.

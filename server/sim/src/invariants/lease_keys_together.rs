@@ -1,7 +1,8 @@
 //! On every member, the keys that were put with a lease exist exactly as long as they are attached
 //! to it.
 
-use tenure_state::{Interval, prefix_end};
+use tenure_proto::range::prefix_end;
+use tenure_state::Interval;
 
 use super::{CheckContext, Invariant, MemberProbe};
 use crate::clients::LEASED;

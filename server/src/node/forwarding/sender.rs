@@ -10,6 +10,7 @@ use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use tenure_data::entry::{Proposal, ProposalTrailer};
 use tenure_grpc::internal::forwarding_client::ForwardingClient;
+use tenure_grpc::root_cause;
 use tenure_proto::internal::refused_proposal::Reason;
 use tenure_proto::internal::{ForwardedProposals, RefusedProposal, RefusedProposals};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -66,7 +67,8 @@ impl Sender {
                         let Err(status) = self.stay_connected(leader_term, is_retry).await;
                         failed_leader = Some(leader_term);
                         self.peers.detect_removal(&status);
-                        self.consensus.link_failed(leader_term.member, root_cause(&status));
+                        let cause = status.source().map_or_else(|| status.message().to_owned(), root_cause);
+                        self.consensus.link_failed(leader_term.member, cause);
                     }
                     // There is no leader to send to, so wait for the leadership to change.
                     _ => std::future::pending().await,
@@ -256,12 +258,6 @@ impl Sender {
         }
         Ok(())
     }
-}
-
-/// Returns the message of the innermost error in `status`, such as a failed DNS lookup.
-fn root_cause(status: &Status) -> String {
-    let causes = std::iter::successors(status.source(), |&error| error.source());
-    causes.last().map_or_else(|| status.message().to_owned(), ToString::to_string)
 }
 
 fn encode_batch(leader_term: LeaderTerm, batch: Vec<Outgoing>) -> ForwardedProposals {

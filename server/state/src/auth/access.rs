@@ -8,11 +8,12 @@ use tenure_proto::etcdserverpb::request_op::Request;
 use tenure_proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
 use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{Claims, Command};
+use tenure_proto::range::prefix_end;
 
 use super::{Auth, AuthRefusal, Rights};
 use crate::change::{Key, LeaseId};
 use crate::internal::{self, is_internal};
-use crate::interval::{Interval, prefix_end};
+use crate::interval::Interval;
 use crate::lease::{Lease, LeaseOwner, Leases};
 use crate::level;
 

@@ -3,8 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use tenure_proto::range::prefix_end;
+
 use crate::change::{Change, Event};
-use crate::interval::{Interval, prefix_end};
+use crate::interval::Interval;
 use crate::revision::Revision;
 use crate::slab::Slab;
 

@@ -6,9 +6,10 @@ use bytes::Bytes;
 use prost::Message;
 use tenure_proto::etcdserverpb::WatchCreateRequest;
 use tenure_proto::mvccpb::KeyValue;
+use tenure_proto::range::prefix_end;
 use tenure_state::{
     Change, CreateError, Created, Delivery, Event, HistoryRequest, Interval, Limits, Previous, Pull,
-    RecordId, Revision, StreamId, WatchId, WatchSpec, WatchStats, Watchers, prefix_end,
+    RecordId, Revision, StreamId, WatchId, WatchSpec, WatchStats, Watchers,
 };
 
 const SMALL: Limits = Limits {

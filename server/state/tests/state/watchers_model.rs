@@ -11,9 +11,10 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use prost::Message;
 use tenure_proto::mvccpb::KeyValue;
+use tenure_proto::range::prefix_end;
 use tenure_state::{
     Change, Delivery, Event, HistoryRequest, Interval, Limits, Previous, Pull, RecordId, Revision, StreamId,
-    WatchId, WatchSpec, Watchers, prefix_end,
+    WatchId, WatchSpec, Watchers,
 };
 
 const KEYS: [&str; 6] = ["a", "aa", "ab", "b", "ba", "c"];

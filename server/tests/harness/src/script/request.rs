@@ -10,7 +10,7 @@ use tenure_proto::etcdserverpb::{
     AlarmRequest, CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest,
     WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest,
 };
-use tenure_state::prefix_end;
+use tenure_proto::range::prefix_end;
 
 use super::args::{Args, choice};
 

@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use tenure_client::proto::mvccpb::KeyValue;
 use tenure_client::{Client, Error, end_of_prefix};
+use tenure_proto::range::key_after;
 
 use super::etcd_file::EtcdFile;
 use super::retry::with_retries;
 use crate::failure::Failure;
-use crate::pages::key_after;
 
 /// Prefix of the Tenure server's internal keys, which are never copied.
 pub const RESERVED: &[u8] = b"/_tenure/";

@@ -4,12 +4,13 @@ use std::error::Error;
 use std::future::poll_fn;
 
 use http_body_util::{BodyExt, Limited};
+use tenure_grpc::root_cause;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::Request;
 use tonic::transport::Channel;
 
-use crate::connection::{Endpoints, plain_endpoint, root_cause};
+use crate::connection::{Endpoints, plain_endpoint};
 use crate::failure::Failure;
 
 const RESPONSE_BYTES_MAX: usize = 4 << 10;

@@ -3,11 +3,11 @@
 use serde_json::json;
 use tenure_client::Client;
 use tenure_client::proto::tenure::v1::{LastChange, LastChangesRequest};
+use tenure_proto::range::key_after;
 
 use crate::failure::Failure;
 use crate::output::table::{Column, Table};
 use crate::output::{self, Format};
-use crate::pages::key_after;
 
 const CHANGES: Table<LastChange> = Table(&[
     Column::text("KEY", |change| json!(output::escape_bytes(&change.key))),

@@ -11,10 +11,11 @@ use tenure_client::proto::etcdserverpb::response_op::Response;
 use tenure_client::proto::mvccpb::KeyValue;
 use tenure_client::proto::tenure::v1::LastChangesRequest;
 use tenure_client::{Client, Error, Kv};
+use tenure_proto::range::key_after;
 use tonic::Code;
 
 use super::scope::{Range, Scope};
-use crate::pages::{key_after, next_key};
+use crate::pages::next_key;
 
 /// Number of keys per page. Pages have no values.
 const PAGE_KEYS: i64 = 4096;

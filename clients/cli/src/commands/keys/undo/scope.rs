@@ -4,12 +4,13 @@ use tenure_client::proto::authpb::Permission;
 use tenure_client::proto::authpb::permission::Type;
 use tenure_client::proto::etcdserverpb::{AuthRoleGetRequest, AuthStatusRequest, AuthUserGetRequest};
 use tenure_client::{Client, Error, end_of_prefix};
+use tenure_proto::range::key_after;
 use tenure_recipes::ROOT;
 use tenure_recipes::registry::projection_prefix;
 
 use crate::failure::Failure;
 use crate::output::{self, warn};
-use crate::pages::{self, key_after};
+use crate::pages;
 
 /// The range end that stands for "no upper limit" in etcd's API.
 const UNBOUNDED: &[u8] = &[0];
