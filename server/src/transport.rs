@@ -70,7 +70,7 @@ pub use intake::HEADER_BYTES;
 pub use limits::HttpLimits;
 use requests::RequestExecutor;
 pub use services::{ServiceEntry, Services};
-pub use socket::{ClientListener, ClientSocket, ReleasedSocket};
+pub use socket::{ClientListener, ClientSocket, ClientStream, ReleasedSocket};
 pub use staged::Staged;
 pub use threads::ServingThreads;
 pub use turns::{Paced, is_over as is_turn_over};

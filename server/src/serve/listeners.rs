@@ -27,8 +27,8 @@ use crate::transport::net::listener;
 use crate::transport::tls::{Acceptor, Schemes, TlsSocket};
 use crate::transport::traffic::{ConnectionTraffic, Counted, Traffic};
 use crate::transport::{
-    self, AcceptFailures, ClientListener, ClientSocket, ConnectionInfo, ConnectionLimit, HeldHandshake,
-    HttpLimits, ServingThreads, Staged,
+    self, AcceptFailures, ClientListener, ClientSocket, ClientStream, ConnectionInfo, ConnectionLimit,
+    HeldHandshake, HttpLimits, ServingThreads, Staged,
 };
 
 /// Flow-control windows of a client's connection and of one stream, in bytes. The HTTP/2 library
@@ -37,7 +37,7 @@ use crate::transport::{
 const CONNECTION_WINDOW: u32 = 64 << 20;
 const STREAM_WINDOW: u32 = 2 << 20;
 
-type ClientConnection = HeldHandshake<AuthorityFix<CoalescedWrites<TlsSocket<Counted<ClientSocket>>>>>;
+type ClientConnection = HeldHandshake<AuthorityFix<CoalescedWrites<TlsSocket<Counted<ClientStream>>>>>;
 
 pub type Servers = tokio::task::JoinSet<()>;
 

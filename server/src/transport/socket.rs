@@ -1,15 +1,13 @@
 //! Sockets of clients: TCP, or a Unix socket for programs on the same machine.
 
-use std::io::{self, IoSlice};
+use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, RawFd};
 use std::path::{Path, PathBuf};
-use std::pin::Pin;
-use std::task::{Context, Poll};
 
 use rustix::fs::{FileType, Mode, chmod, lstat, unlink};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
+use tokio_util::either::Either;
 
 /// File mode of a Unix socket: its owner and group may connect. Callers are not checked in any
 /// other way.
@@ -82,7 +80,7 @@ impl Drop for SocketFile {
     }
 }
 
-/// A client's connection.
+/// A client's connection that has just been accepted.
 #[derive(Debug)]
 pub enum ClientSocket {
     Tcp(TcpStream),
@@ -114,12 +112,15 @@ pub enum ReleasedSocket {
     Unix(std::os::unix::net::UnixStream),
 }
 
+/// A client's connection on the thread that serves it.
+pub type ClientStream = Either<TcpStream, UnixStream>;
+
 impl ReleasedSocket {
     /// Registers the socket with the current thread's runtime.
-    pub fn adopt(self) -> io::Result<ClientSocket> {
+    pub fn adopt(self) -> io::Result<ClientStream> {
         match self {
-            ReleasedSocket::Tcp(socket) => TcpStream::from_std(socket).map(ClientSocket::Tcp),
-            ReleasedSocket::Unix(socket) => UnixStream::from_std(socket).map(ClientSocket::Unix),
+            ReleasedSocket::Tcp(socket) => TcpStream::from_std(socket).map(Either::Left),
+            ReleasedSocket::Unix(socket) => UnixStream::from_std(socket).map(Either::Right),
         }
     }
 }
@@ -129,55 +130,6 @@ impl AsRawFd for ClientSocket {
         match self {
             ClientSocket::Tcp(socket) => socket.as_raw_fd(),
             ClientSocket::Unix(socket) => socket.as_raw_fd(),
-        }
-    }
-}
-
-impl AsyncRead for ClientSocket {
-    fn poll_read(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            ClientSocket::Tcp(socket) => Pin::new(socket).poll_read(context, buffer),
-            ClientSocket::Unix(socket) => Pin::new(socket).poll_read(context, buffer),
-        }
-    }
-}
-
-impl AsyncWrite for ClientSocket {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        match self.get_mut() {
-            ClientSocket::Tcp(socket) => Pin::new(socket).poll_write(context, bytes),
-            ClientSocket::Unix(socket) => Pin::new(socket).poll_write(context, bytes),
-        }
-    }
-
-    fn poll_write_vectored(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        slices: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        match self.get_mut() {
-            ClientSocket::Tcp(socket) => Pin::new(socket).poll_write_vectored(context, slices),
-            ClientSocket::Unix(socket) => Pin::new(socket).poll_write_vectored(context, slices),
-        }
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        true
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // Writes go directly to the kernel, so there is nothing to flush.
-        Poll::Ready(Ok(()))
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            ClientSocket::Tcp(socket) => Pin::new(socket).poll_shutdown(context),
-            ClientSocket::Unix(socket) => Pin::new(socket).poll_shutdown(context),
         }
     }
 }

@@ -14,15 +14,16 @@ use rustls::ServerConfig;
 use rustls::pki_types::ServerName;
 use rustls::server::NoServerSessionStorage;
 use tenure_tls::{AllowedNames, Certificate, Usage, Verifier};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::sync::oneshot;
 use tokio_rustls::TlsAcceptor;
+use tokio_util::either::Either;
 
 use super::callers::Callers;
 use super::material::{Expiry, LiveConfig, Material};
 use super::recent_callers::RecentCallers;
 use super::revocable::{Revocable, chain_of};
-use super::socket::{FirstByte, Opened, TlsSocket};
+use super::socket::{Opened, TlsSocket, peekable};
 use super::{Error, crypto_provider, protocol_versions, resolve_key_pair};
 use crate::config::{Protocol, Tls};
 use crate::metrics::Stopwatch;
@@ -140,15 +141,16 @@ impl Acceptor {
 
     /// Detects TLS by the first byte, checks that `schemes` allows the connection, and performs the
     /// handshake if there is one.
-    async fn open<S>(&self, mut socket: S, info: &ConnectionInfo, schemes: Schemes) -> io::Result<Opened<S>>
+    async fn open<S>(&self, socket: S, info: &ConnectionInfo, schemes: Schemes) -> io::Result<Opened<S>>
     where
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
-        let first_byte = self.with_limits(socket.read_u8()).await?;
-        let socket = FirstByte::new(first_byte, socket);
+        let mut socket = peekable(socket);
+        let first_byte = self.with_limits(socket.fill_buf()).await?.first().copied();
+        let first_byte = first_byte.ok_or(io::ErrorKind::UnexpectedEof)?;
         if first_byte != HANDSHAKE_RECORD {
             if schemes.plain {
-                return Ok(Opened::Plain(socket));
+                return Ok(Either::Left(socket));
             }
             return Err(io::Error::other("received a non-TLS connection on an https:// address"));
         }
@@ -176,7 +178,7 @@ impl Acceptor {
 
     /// Performs the TLS handshake. If configured, checks the caller's address against its
     /// certificate, and records the certificate's common name in `info`.
-    async fn handshake<S>(&self, socket: FirstByte<S>, info: &ConnectionInfo) -> io::Result<Opened<S>>
+    async fn handshake<S>(&self, socket: BufReader<S>, info: &ConnectionInfo) -> io::Result<Opened<S>>
     where
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
@@ -220,7 +222,7 @@ impl Acceptor {
         }
         info.set_tls();
         let chain = chain_of(session);
-        Ok(Opened::Tls(Box::new(Revocable::new(stream, chain, Usage::Client, &self.config))))
+        Ok(Either::Right(Box::new(Revocable::new(stream, chain, Usage::Client, &self.config))))
     }
 
     /// Takes a handshake slot, evicting the oldest handshake if all slots are in use. The returned

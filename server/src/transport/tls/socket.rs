@@ -7,8 +7,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use futures::future::BoxFuture;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
 use tokio_rustls::server::TlsStream;
+use tokio_util::either::Either;
 use tonic::transport::server::Connected;
 
 use super::revocable::Revocable;
@@ -26,13 +27,15 @@ enum State<S> {
     Closed,
 }
 
-/// A connection after its handshake, or without one.
-pub(super) enum Opened<S> {
-    Plain(FirstByte<S>),
-    Tls(Box<Revocable<TlsStream<FirstByte<S>>>>),
+/// A connection without a handshake, or after one.
+pub(super) type Opened<S> = Either<BufReader<S>, Box<Revocable<TlsStream<BufReader<S>>>>>;
+
+/// Wraps a connection so that its first byte can be inspected. Larger reads bypass the buffer.
+pub(super) fn peekable<S: AsyncRead>(socket: S) -> BufReader<S> {
+    BufReader::with_capacity(1, socket)
 }
 
-impl<S> TlsSocket<S> {
+impl<S: AsyncRead> TlsSocket<S> {
     pub(super) fn opening(
         opening: BoxFuture<'static, io::Result<Opened<S>>>,
         info: Arc<ConnectionInfo>,
@@ -42,7 +45,7 @@ impl<S> TlsSocket<S> {
 
     /// Wraps a connection that needs no handshake.
     pub fn plain(socket: S, info: ConnectionInfo) -> TlsSocket<S> {
-        let state = State::Open(Opened::Plain(FirstByte { first: None, socket }));
+        let state = State::Open(Either::Left(peekable(socket)));
         TlsSocket { state, info: Arc::new(info) }
     }
 }
@@ -82,10 +85,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for TlsSocket<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        match ready!(self.poll_open(context))? {
-            Opened::Plain(socket) => Pin::new(socket).poll_read(context, buffer),
-            Opened::Tls(stream) => Pin::new(stream).poll_read(context, buffer),
-        }
+        Pin::new(ready!(self.poll_open(context))?).poll_read(context, buffer)
     }
 }
 
@@ -95,10 +95,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TlsSocket<S> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        match ready!(self.poll_open(context))? {
-            Opened::Plain(socket) => Pin::new(socket).poll_write(context, bytes),
-            Opened::Tls(stream) => Pin::new(stream).poll_write(context, bytes),
-        }
+        Pin::new(ready!(self.poll_open(context))?).poll_write(context, bytes)
     }
 
     fn poll_write_vectored(
@@ -106,10 +103,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TlsSocket<S> {
         context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        match ready!(self.poll_open(context))? {
-            Opened::Plain(socket) => Pin::new(socket).poll_write_vectored(context, slices),
-            Opened::Tls(stream) => Pin::new(stream).poll_write_vectored(context, slices),
-        }
+        Pin::new(ready!(self.poll_open(context))?).poll_write_vectored(context, slices)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -117,75 +111,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TlsSocket<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match ready!(self.poll_open(context))? {
-            Opened::Plain(socket) => Pin::new(socket).poll_flush(context),
-            Opened::Tls(stream) => Pin::new(stream).poll_flush(context),
-        }
+        Pin::new(ready!(self.poll_open(context))?).poll_flush(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.state {
-            State::Open(Opened::Plain(socket)) => Pin::new(socket).poll_shutdown(context),
-            State::Open(Opened::Tls(stream)) => Pin::new(stream).poll_shutdown(context),
+            State::Open(opened) => Pin::new(opened).poll_shutdown(context),
             State::Opening(_) | State::Closed => Poll::Ready(Ok(())),
         }
-    }
-}
-
-/// A connection whose first byte was already read, and is returned first.
-pub(super) struct FirstByte<S> {
-    first: Option<u8>,
-    socket: S,
-}
-
-impl<S> FirstByte<S> {
-    pub fn new(first: u8, socket: S) -> FirstByte<S> {
-        FirstByte { first: Some(first), socket }
-    }
-}
-
-impl<S: AsyncRead + Unpin> AsyncRead for FirstByte<S> {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        if buffer.remaining() > 0
-            && let Some(first) = self.first.take()
-        {
-            buffer.put_slice(&[first]);
-            return Poll::Ready(Ok(()));
-        }
-        Pin::new(&mut self.socket).poll_read(context, buffer)
-    }
-}
-
-impl<S: AsyncWrite + Unpin> AsyncWrite for FirstByte<S> {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.socket).poll_write(context, bytes)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        slices: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.socket).poll_write_vectored(context, slices)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.socket.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_shutdown(context)
     }
 }
