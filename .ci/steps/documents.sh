@@ -9,5 +9,5 @@ source .ci/lib.sh
 GOPROXY="$(go env GOPROXY | sed 's/[,|]direct//')"
 export GOPROXY
 
-grpcurl="$(.ci/fetch/grpcurl.sh)"
+grpcurl="$(.ci/fetch/conda-forge.sh grpcurl 1.9.3)"
 PATH="$grpcurl:$PATH" .ci/steps/documents.py "$binaries" "$@"

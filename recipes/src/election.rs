@@ -31,7 +31,6 @@ mod transfer;
 mod transition;
 mod validate;
 
-use tenure_proto::etcdserverpb::ResponseHeader;
 use tenure_proto::tenure::v1::ended::How;
 use tenure_proto::tenure::v1::{ElectionResignRequest, ElectionTerm};
 
@@ -288,8 +287,4 @@ impl Attempts {
         let text = format!("too many concurrent changes to election {:?}; retry", keys.name());
         Err(Failure::contended(text))
     }
-}
-
-fn header(revision: i64) -> Option<ResponseHeader> {
-    Some(ResponseHeader { revision, ..ResponseHeader::default() })
 }

@@ -12,6 +12,7 @@ use tenure_proto::etcdserverpb::request_op::Request;
 use tenure_proto::etcdserverpb::{Compare, RangeRequest, RequestOp, TxnRequest};
 use tenure_proto::tenure::v1::Guard;
 
+use crate::key::unescape;
 use crate::numbers::Token;
 use crate::planted::{self, Bug};
 use crate::primitives::{Failure, Primitives};
@@ -103,7 +104,10 @@ fn parse_one(part: &str) -> Result<Compare, Malformed> {
         return Err(malformed(part, "the token must be positive"));
     }
 
-    let key = unescape(name).ok_or_else(|| malformed(part, "the key is not correctly percent-encoded"))?;
+    let is_encoded = name.bytes().all(|byte| byte == b'%' || is_unreserved(byte));
+    let key = unescape(name.as_bytes())
+        .filter(|_| is_encoded)
+        .ok_or_else(|| malformed(part, "the key is not correctly percent-encoded"))?;
     if key.is_empty() {
         return Err(malformed(part, "the key is empty"));
     }
@@ -111,25 +115,6 @@ fn parse_one(part: &str) -> Result<Compare, Malformed> {
         return Ok(Compare { result: CompareResult::Less.into(), ..compare(&key, Token(token.0 + 1)) });
     }
     Ok(compare(&key, token))
-}
-
-/// Decodes a percent-encoded key. Returns `None` for a bad escape or an unescaped reserved byte.
-fn unescape(name: &str) -> Option<Vec<u8>> {
-    let mut key = Vec::with_capacity(name.len());
-    let mut bytes = name.bytes();
-    while let Some(byte) = bytes.next() {
-        if byte == b'%' {
-            let mut digit = || bytes.next().and_then(|byte| char::from(byte).to_digit(16));
-            let high = digit()?;
-            let low = digit()?;
-            key.push((high << 4 | low) as u8);
-        } else if is_unreserved(byte) {
-            key.push(byte);
-        } else {
-            return None;
-        }
-    }
-    Some(key)
 }
 
 fn is_unreserved(byte: u8) -> bool {

@@ -61,7 +61,7 @@ impl Root {
     /// Splits a key below this root into unescaped segments; `None` for any other key.
     pub fn segments(&self, key: &[u8]) -> Option<Vec<String>> {
         let rest = key.strip_prefix(&self.0[..])?;
-        rest.split(|byte| *byte == b'/').map(unescape).collect()
+        rest.split(|byte| *byte == b'/').map(|segment| String::from_utf8(unescape(segment)?).ok()).collect()
     }
 }
 
@@ -132,8 +132,8 @@ pub(crate) fn derived_lease(parts: &[&[u8]]) -> i64 {
     (hash >> 1).max(1).cast_signed()
 }
 
-/// Reverses [`escape`]. Returns `None` for a bad escape or invalid UTF-8.
-fn unescape(segment: &[u8]) -> Option<String> {
+/// Reverses [`escape`]. Returns `None` for a bad escape.
+pub(crate) fn unescape(segment: &[u8]) -> Option<Vec<u8>> {
     let mut name = Vec::with_capacity(segment.len());
     let mut bytes = segment.iter();
     while let Some(byte) = bytes.next() {
@@ -147,7 +147,7 @@ fn unescape(segment: &[u8]) -> Option<String> {
         let low = digit()?;
         name.push((high << 4 | low) as u8);
     }
-    String::from_utf8(name).ok()
+    Some(name)
 }
 
 #[cfg(test)]

@@ -36,18 +36,18 @@ pub use acquire::{Acquired, acquire, acquire_checked};
 pub use claim::QueuePlace;
 pub use convert::{Converted, convert};
 pub use inspect::{Inspected, ahead, inspect, summary};
-pub use inspect_many::{Overview, list};
+pub use inspect_many::list;
 pub use keys::Owner;
-pub use leave::{abandon, leave, release, release_tracked};
+pub use leave::{abandon, leave, release};
 pub use policy::{policy, set_policy};
 pub use progress::{AcquireProgress, AcquireState, follow};
 pub use reconcile::{has_due_grants, reconcile, reconcile_after};
 pub use request::LockRequest;
+pub(crate) use revoke::revoke_untimed;
 pub use revoke::{BreakRequest, break_grant, revocation_wait_s};
-pub(crate) use revoke::{revoke_forfeited, revoke_killed};
 pub(crate) use token::require_exclusive;
-pub use token::{Checked, Floor, check, floor, holder, holder_matching, request_release};
-pub use wait::{Waited, wait, wait_unless_left};
+pub use token::{Checked, Floor, check, floor, holder, request_release};
+pub use wait::{Waited, wait};
 pub use watch_many::{LockUpdate, LocksWatch, watch};
 
 /// Maximum number of attempts of one call. Each failed attempt means that another client's

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use prost::Message;
 use tenure_proto::etcdserverpb::request_op::Request;
 use tenure_proto::etcdserverpb::response_op::Response;
-use tenure_proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest, TxnResponse};
+use tenure_proto::etcdserverpb::{RangeRequest, RequestOp, ResponseHeader, TxnRequest, TxnResponse};
 use tenure_proto::mvccpb::KeyValue;
 
 use crate::primitives::{Failure, Primitives};
@@ -184,6 +184,11 @@ pub async fn read_keys<const N: usize>(
 /// Returns a linearizable request for all keys of a range.
 pub fn range_request((from, to): (Vec<u8>, Vec<u8>)) -> RangeRequest {
     RangeRequest { key: from.into(), range_end: to.into(), ..RangeRequest::default() }
+}
+
+/// Builds the header of a response at `revision`. The server adds the other fields.
+pub fn header(revision: i64) -> Option<ResponseHeader> {
+    Some(ResponseHeader { revision, ..ResponseHeader::default() })
 }
 
 /// Decodes a stored value. Fails only if a client has bypassed the recipes.

@@ -44,8 +44,6 @@ mod validate;
 
 use std::sync::{Arc, Mutex};
 
-use tenure_proto::etcdserverpb::ResponseHeader;
-
 use crate::primitives::{Failure, Primitives};
 use damping::Damping;
 
@@ -150,9 +148,4 @@ impl Attempts {
         self.0 += 1;
         if self.0 >= ATTEMPTS_MAX { Err(failure) } else { Ok(()) }
     }
-}
-
-/// Builds a header with the revision. The server adds the rest.
-fn response_header(revision: i64) -> Option<ResponseHeader> {
-    Some(ResponseHeader { revision, ..ResponseHeader::default() })
 }

@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use prost::Message;
 use tenure_proto::etcdserverpb::{RangeRequest, TxnRequest};
-use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::range::key_after;
 use tenure_proto::tenure::v1::{Belonging, Ended, Session, ended};
 
@@ -14,7 +13,7 @@ use crate::check;
 use crate::key::ROOT;
 use crate::numbers::{HasSession, SessionId};
 use crate::primitives::{Failure, Primitives, grant_timer_lease};
-use crate::reads::{Freshness, ReadResults, Reads, range_request, read_keys};
+use crate::reads::{Freshness, ReadResults, Reads, decode, range_request, read_keys};
 use crate::refusal::{Error, Reason, Refusal};
 use crate::step::{Step, txn_with_retry};
 
@@ -342,11 +341,4 @@ async fn read_record<P: Primitives, M: Message + Default>(
 ) -> Result<Option<M>, Failure> {
     let (_, [record]) = read_keys(primitives, [&key]).await?;
     record.as_ref().map(decode).transpose()
-}
-
-fn decode<M: Message + Default>(kv: &KeyValue) -> Result<M, Failure> {
-    M::decode(kv.value.clone()).map_err(|error| {
-        let key = String::from_utf8_lossy(&kv.key);
-        Failure::Invalid(format!("cannot decode the session record at {key}: {error}; upgrade this binary"))
-    })
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
+use tenure_proto::tenure::v1::revocation::Cause;
 use tenure_proto::tenure::v1::{DeposeRequest, ElectionResignRequest, Ended};
 
 use super::inventory::{Inventory, Item, LeaseKeys, Role};
@@ -187,11 +188,12 @@ impl<P: LeaseKeys> Call<'_, P> {
         match (role, kill) {
             (Role::Waiter { keys }, _) => self.reconcile(&keys[0]).await?,
             (Role::Holder(owner, _), None) => {
-                lock::release_tracked(primitives, &name, token, Some(&owner), acquisition_id, unix_ms)
-                    .await?;
+                lock::release(primitives, &name, token, Some(&owner), acquisition_id, unix_ms).await?;
             }
             (Role::Holder(owner, _), Some(ended)) => {
-                lock::revoke_killed(primitives, &name, token, &owner, ended).await?;
+                let Ended { reason, by, skip_delay, .. } = ended.clone();
+                let request = BreakRequest { reason, by, skip_delay, unix_ms };
+                lock::revoke_untimed(primitives, &name, token, &owner, &request, Cause::Killed).await?;
             }
             (Role::Leader, None) => {
                 self.elections()

@@ -1,6 +1,7 @@
 //! Takes away what a session's owner may no longer have, and leaves the rest of the session alone.
 
 use tenure_proto::mvccpb::KeyValue;
+use tenure_proto::tenure::v1::revocation::Cause;
 use tenure_proto::tenure::v1::{DeposeRequest, LockQueued};
 
 use crate::election::Elections;
@@ -54,7 +55,8 @@ impl<P: Primitives> Call<'_, P> {
         match part(&kv.key) {
             Some((name, Part::Holder { owner, .. })) => {
                 let request = BreakRequest { reason: REASON.to_owned(), unix_ms, ..BreakRequest::default() };
-                lock::revoke_forfeited(primitives, &name, Token::of(&kv), &owner, &request).await?;
+                lock::revoke_untimed(primitives, &name, Token::of(&kv), &owner, &request, Cause::Broken)
+                    .await?;
             }
             Some((_, Part::Queued { number, owner })) => {
                 let LockQueued { locks, .. } = decode(&kv)?;

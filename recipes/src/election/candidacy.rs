@@ -12,12 +12,12 @@ use tenure_proto::tenure::v1::{
 use super::keys::Keys;
 use super::state::{Candidates, State};
 use super::validate::{self, CANDIDATES_MAX};
-use super::{Attempts, Elections, header};
+use super::{Attempts, Elections};
 use crate::attempt::Attempt;
 use crate::guard;
 use crate::numbers::{Epoch, HasEpoch, HasSession, HasToken, SessionId, Token};
 use crate::primitives::{Failure, NO_LEASE, Primitives};
-use crate::reads::{Freshness, Reads, decode};
+use crate::reads::{Freshness, Reads, decode, header};
 use crate::refusal::{Error, Reason, Refusal};
 use crate::step::Step;
 use crate::tracking::{self, slot::Slot};

@@ -4,9 +4,10 @@ use tenure_proto::tenure::v1::{DeleteElectionRequest, DeleteElectionResponse};
 
 use super::keys::{Keys, Timer};
 use super::state::State;
-use super::{Attempts, Elections, header, validate};
+use super::{Attempts, Elections, validate};
 use crate::attempt::Attempt;
 use crate::primitives::Primitives;
+use crate::reads::header;
 use crate::refusal::Error;
 use crate::step::Step;
 

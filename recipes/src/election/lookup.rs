@@ -12,12 +12,12 @@ use tenure_proto::tenure::v1::{
 
 use super::keys::{Keys, Timer};
 use super::state::{self, Candidates, State};
-use super::{Elections, header, quorum, validate};
+use super::{Elections, quorum, validate};
 use crate::guard;
 use crate::key::ROOT;
 use crate::numbers::{Epoch, HasEpoch, HasToken};
 use crate::primitives::{Failure, Primitives};
-use crate::reads::{Freshness, Reads, range_request};
+use crate::reads::{Freshness, Reads, header, range_request};
 use crate::refusal::Error;
 
 /// Maximum number of elections per page. Each takes three ranges of one transaction.

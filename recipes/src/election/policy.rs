@@ -9,10 +9,11 @@ use tenure_proto::tenure::v1::{ElectionPolicy, ElectionPolicyRequest, ElectionPo
 
 use super::keys::Keys;
 use super::state::{Candidates, State};
-use super::{Attempts, Elections, header, validate};
+use super::{Attempts, Elections, validate};
 use crate::attempt::Attempt;
 use crate::numbers::Epoch;
 use crate::primitives::{NO_LEASE, Primitives};
+use crate::reads::header;
 use crate::refusal::{Error, Reason, Refusal};
 use crate::step::Step;
 

@@ -6,15 +6,15 @@ use std::collections::VecDeque;
 use tenure_proto::tenure::v1::transfer_event::{Phase, Reason};
 use tenure_proto::tenure::v1::{ElectionTerm, EndedTransfer, Handover, TransferEvent, TransferRequest};
 
+use super::Elections;
 use super::campaign::changed_keys;
 use super::keys::{KeyRole, Keys};
 use super::rules::{self, TransferStatus, Verdict};
 use super::state;
 use super::validate;
-use super::{Elections, header};
 use crate::numbers::{HasSession, SessionId, Token};
 use crate::primitives::{Change, Changes, Failure, Primitives};
-use crate::reads::read_keys;
+use crate::reads::{header, read_keys};
 use crate::refusal::Error;
 
 /// A switchover being followed. Dropping it does not end the switchover.

@@ -14,7 +14,7 @@ use super::claim::{Claim, QueuePlace, grant_message, grant_messages, queue_entry
 use super::keys::{Keys, ORIGINAL, Owner, UPGRADED, hexadecimal};
 use super::plan::{Grant, Plan};
 use super::queue_limit::Queue;
-use super::reconcile::{is_overdue, run_due_transitions};
+use super::reconcile::{is_overdue, reconcile};
 use super::records::{StoredRecord, decode_policy, read_waiters, record_prefix};
 use super::request::{LockRequest, admits, settle_capacity};
 use super::{ATTEMPTS_MAX, contention_error};
@@ -292,7 +292,7 @@ impl<P: Primitives> Call<'_, P> {
                 );
                 return Err(Refusal::new(Reason::IdentityConflict, text).into());
             }
-            run_due_transitions(primitives, &spec.name, request.unix_ms).await?;
+            reconcile(primitives, &spec.name, request.unix_ms).await?;
         }
         Ok(Attempt::Retry)
     }
@@ -412,7 +412,7 @@ impl<P: Primitives> Call<'_, P> {
         let freshness = Freshness::AtLeast(revision);
         if !behind_waiters && is_overdue(self.primitives, &spec.name, record, freshness).await? {
             self.turns.pass();
-            let changed = run_due_transitions(self.primitives, &spec.name, request.unix_ms).await?;
+            let changed = reconcile(self.primitives, &spec.name, request.unix_ms).await?;
             if changed {
                 return Ok(Attempt::Retry);
             }

@@ -104,13 +104,6 @@ impl State for Overview {
 
 impl Overview {
     /// Builds an overview from all lock keys in the range. Also returns the read revision.
-    pub async fn begin<P: Primitives>(
-        primitives: &P,
-        range: (Vec<u8>, Vec<u8>),
-    ) -> Result<(Overview, i64), Failure> {
-        Overview::load(primitives, range, Freshness::Linearizable).await
-    }
-
     pub(super) async fn load<P: Primitives>(
         primitives: &P,
         range: (Vec<u8>, Vec<u8>),
@@ -138,10 +131,6 @@ impl Overview {
             names.extend(changed_lock);
         }
         Ok(names)
-    }
-
-    pub fn names(&self) -> impl Iterator<Item = &str> {
-        self.locks.keys().map(String::as_str)
     }
 
     /// Returns the names that follow `name`, in order.

@@ -22,22 +22,10 @@ use crate::turns::Turns;
 
 /// Releases the grant with this token and no other. Returns the revision, or `None` if the grant
 /// had already ended. `owner` must match the holder, and saves a search if it is complete.
-pub async fn release<P: Primitives>(
-    primitives: &P,
-    name: &str,
-    token: Token,
-    owner: Option<&Owner>,
-    unix_ms: i64,
-) -> Result<Option<i64>, Error> {
-    let untracked_id = 0;
-    release_tracked(primitives, name, token, owner, untracked_id, unix_ms).await
-}
-
-/// Releases the grant with `token`. Returns the revision, or `None` if the grant had already ended.
 ///
 /// If the grant is tracked under an id other than `acquisition_id`, the caller is not the holder,
 /// and the holder's session is notified.
-pub async fn release_tracked<P: Primitives>(
+pub async fn release<P: Primitives>(
     primitives: &P,
     name: &str,
     token: Token,
@@ -84,7 +72,8 @@ async fn leave_one<P: Primitives>(
             Claim::Nothing | Claim::Mixed => return Ok(attempt > 0),
             Claim::Held(held) => {
                 let token = held.first().map_or(Token::NONE, |held| held.token);
-                release(primitives, name, token, Some(owner), unix_ms).await?;
+                let untracked_id = 0;
+                release(primitives, name, token, Some(owner), untracked_id, unix_ms).await?;
             }
             Claim::Waiting(waiter) => {
                 let is_announced = announce_leaving(primitives, &waiter).await?;

@@ -39,9 +39,9 @@ pub fn has_due_grants(record: &[u8]) -> bool {
 /// Runs a lock's due transitions: removes lost holders, starts or ends the lock delay, and promotes
 /// waiters. Safe to call at any time. `unix_ms` is the displayed start time of new grants.
 ///
-/// A long queue of shared waiters takes several calls; see [`has_due_grants`].
-pub async fn reconcile<P: Primitives>(primitives: &P, name: &str, unix_ms: i64) -> Result<(), Failure> {
-    run_due_transitions(primitives, name, unix_ms).await.map(|_| ())
+/// Returns whether any was due. A long queue of shared waiters takes several calls; see [`has_due_grants`].
+pub async fn reconcile<P: Primitives>(primitives: &P, name: &str, unix_ms: i64) -> Result<bool, Failure> {
+    run_transitions_for(primitives, name, Suspects::default(), unix_ms).await
 }
 
 /// Runs [`reconcile`] after `keys` have changed. They only help to find lost holders among many.
@@ -54,16 +54,7 @@ pub async fn reconcile_after<P: Primitives>(
     run_transitions_for(primitives, name, Suspects::from_keys(keys), unix_ms).await.map(|_| ())
 }
 
-/// Runs a lock's due transitions like [`reconcile`]. Returns whether any was due.
-pub(super) async fn run_due_transitions<P: Primitives>(
-    primitives: &P,
-    name: &str,
-    unix_ms: i64,
-) -> Result<bool, Failure> {
-    run_transitions_for(primitives, name, Suspects::default(), unix_ms).await
-}
-
-/// Runs [`run_due_transitions`], and looks for lost holders among `suspects` first.
+/// Runs [`reconcile`], and looks for lost holders among `suspects` first.
 async fn run_transitions_for<P: Primitives>(
     primitives: &P,
     name: &str,

@@ -4,7 +4,7 @@
 
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::revocation::Cause;
-use tenure_proto::tenure::v1::{Ended, LockBroken, LockHolder, Revocation, RevocationRecord};
+use tenure_proto::tenure::v1::{LockBroken, LockHolder, Revocation, RevocationRecord};
 
 use super::inspect::describe_holder;
 use super::keys::{Keys, Owner};
@@ -50,31 +50,16 @@ pub async fn break_grant<P: Primitives>(
     Ok(call.run().await?)
 }
 
-/// Revokes a grant of a session that is being killed. The caller starts the revocation's timer.
-pub(crate) async fn revoke_killed<P: Primitives>(
-    primitives: &P,
-    name: &str,
-    token: Token,
-    owner: &Owner,
-    ended: &Ended,
-) -> Result<(), Failure> {
-    let Ended { reason, by, skip_delay, unix_ms, .. } = ended.clone();
-    let request = &BreakRequest { reason, by, skip_delay, unix_ms };
-    let owner = Some(owner);
-    let call = Call { primitives, name, token, owner, request, cause: Cause::Killed, starts_timers: false };
-    call.run().await.map(drop)
-}
-
-/// Breaks one of a session's grants. The caller starts the revocation's timer.
-pub(crate) async fn revoke_forfeited<P: Primitives>(
+/// Revokes one of several grants of a session. The caller starts the timers of all revocations.
+pub(crate) async fn revoke_untimed<P: Primitives>(
     primitives: &P,
     name: &str,
     token: Token,
     owner: &Owner,
     request: &BreakRequest,
+    cause: Cause,
 ) -> Result<(), Failure> {
-    let owner = Some(owner);
-    let call = Call { primitives, name, token, owner, request, cause: Cause::Broken, starts_timers: false };
+    let call = Call { primitives, name, token, owner: Some(owner), request, cause, starts_timers: false };
     call.run().await.map(drop)
 }
 

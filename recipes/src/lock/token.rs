@@ -52,13 +52,8 @@ pub async fn check<P: Primitives>(
     Ok(Checked { current: !holders.is_empty(), floor, revision })
 }
 
-/// Returns the holder with this token, or `None` if its grant has ended.
-pub async fn holder<P: Primitives>(primitives: &P, name: &str, token: Token) -> Result<Option<Owner>, Error> {
-    holder_matching(primitives, name, token, None).await
-}
-
-/// Returns the holder with this token, provided that it matches `owner`.
-pub async fn holder_matching<P: Primitives>(
+/// Returns the holder with this token, or `None` if its grant has ended or it does not match `owner`.
+pub async fn holder<P: Primitives>(
     primitives: &P,
     name: &str,
     token: Token,

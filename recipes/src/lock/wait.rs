@@ -23,31 +23,10 @@ pub enum Waited {
     },
 }
 
-/// Waits until the lock is granted or the waiter is removed. Cancel-safe: call it again with the
-/// same waiter.
-pub async fn wait<P: Primitives>(primitives: &P, waiter: &QueuePlace) -> Result<Waited, Failure> {
-    Ok(watch_queue_entry(primitives, waiter).await?.outcome)
-}
-
-/// Waits until the lock is granted or the waiter is removed. Returns an error if the acquisition
-/// was ended by [`super::leave()`].
-pub async fn wait_unless_left<P: Primitives>(primitives: &P, waiter: &QueuePlace) -> Result<Waited, Error> {
-    let end = watch_queue_entry(primitives, waiter).await?;
-    if end.leaving {
-        return Err(Refusal::acquisition_ended().into());
-    }
-    Ok(end.outcome)
-}
-
-struct WaitEnd {
-    outcome: Waited,
-    /// The owner has announced that it leaves the queue.
-    leaving: bool,
-}
-
-/// Watches the waiter's entry until it is granted or removed. One queue suffices, because a
-/// waiter leaves all its queues in one revision.
-async fn watch_queue_entry<P: Primitives>(primitives: &P, waiter: &QueuePlace) -> Result<WaitEnd, Failure> {
+/// Waits until the lock is granted or the waiter is removed. Returns an error if the acquisition was
+/// ended by [`super::leave()`]. Cancel-safe: call it again with the same waiter.
+pub async fn wait<P: Primitives>(primitives: &P, waiter: &QueuePlace) -> Result<Waited, Error> {
+    // One queue suffices, because a waiter leaves all its queues in one revision.
     let key = Keys::new(&waiter.locks[0].name).queued(&waiter.number, &waiter.owner);
     let mut since = waiter.revision;
     let mut leaving = false;
@@ -63,19 +42,17 @@ async fn watch_queue_entry<P: Primitives>(primitives: &P, waiter: &QueuePlace) -
                 Freshness::AtLeast(change.revision)
             }
             Err(Failure::Compacted { .. }) => Freshness::Linearizable,
-            Err(failure) => return Err(failure),
+            Err(failure) => return Err(failure.into()),
         };
 
         let (claim, revision) = read_claim(primitives, &waiter.owner, &waiter.locks, freshness).await?;
         match claim {
-            Claim::Held(held) => {
-                let grants = grant_messages(&waiter.locks, &held);
-                return Ok(WaitEnd { outcome: Waited::Granted { grants, revision }, leaving });
-            }
             Claim::Waiting(current) if current.number == waiter.number => since = revision,
-            Claim::Nothing | Claim::Waiting(_) | Claim::Mixed => {
-                return Ok(WaitEnd { outcome: Waited::Gone { revision }, leaving });
+            _ if leaving => return Err(Refusal::acquisition_ended().into()),
+            Claim::Held(held) => {
+                return Ok(Waited::Granted { grants: grant_messages(&waiter.locks, &held), revision });
             }
+            Claim::Nothing | Claim::Waiting(_) | Claim::Mixed => return Ok(Waited::Gone { revision }),
         }
     }
 }

@@ -18,12 +18,12 @@ use super::keys::{self, InstanceKey, ServiceKey};
 use super::lookup::KEYS_PER_READ;
 use super::policy::{self, Policy};
 use super::validate::{self, WEIGHT_MAX};
-use super::{Attempts, Registry, drain, overrides, projection, response_header};
+use super::{Attempts, Registry, drain, overrides, projection};
 use crate::attempt::Attempt;
 use crate::check;
 use crate::pager::Pager;
 use crate::primitives::{Failure, NO_LEASE, Primitives};
-use crate::reads::{range_request, read_keys};
+use crate::reads::{header, range_request, read_keys};
 use crate::refusal::{Error, Reason};
 use crate::step::Step;
 
@@ -319,7 +319,7 @@ impl<P: Primitives> Registry<P> {
         let (revision, [policy_kv, marker]) = read_keys(&self.primitives, [&policy_key, &marker_key]).await?;
         let policy_revision = policy_kv.as_ref().map_or(0, |kv| kv.mod_revision);
         let respond = |revision, outcome: Outcome, policy, policy_revision| SetServicePolicyResponse {
-            header: response_header(revision),
+            header: header(revision),
             outcome: outcome.into(),
             policy: Some(policy),
             policy_revision,
@@ -384,7 +384,7 @@ impl<P: Primitives> Registry<P> {
 
         // An empty read yields the current revision for the header.
         let (revision, []) = read_keys(&self.primitives, []).await?;
-        Ok(EndProtectionResponse { header: response_header(revision), ended: was_active })
+        Ok(EndProtectionResponse { header: header(revision), ended: was_active })
     }
 }
 
@@ -403,7 +403,7 @@ fn response_with_instance(revision: i64, outcome: Outcome, instance: Instance) -
 
 fn set_instance_response(revision: i64, outcome: Outcome) -> SetInstanceResponse {
     SetInstanceResponse {
-        header: response_header(revision),
+        header: header(revision),
         outcome: outcome.into(),
         ..SetInstanceResponse::default()
     }

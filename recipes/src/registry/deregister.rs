@@ -7,9 +7,10 @@ use super::instance::{self, StoredInstance};
 use super::instance_state::InstanceState;
 use super::keys::{self, InstanceKey};
 use super::policy::Policy;
-use super::{Attempts, Registry, projection, response_header, validate};
+use super::{Attempts, Registry, projection, validate};
 use crate::attempt::Attempt;
 use crate::primitives::{Failure, Primitives, has_space};
+use crate::reads::header;
 use crate::refusal::Error;
 use crate::step::Step;
 
@@ -39,7 +40,7 @@ impl<P: Primitives> Registry<P> {
         request: &DeregisterRequest,
     ) -> Result<Attempt<DeregisterResponse>, Failure> {
         let respond = |revision, outcome: Outcome| DeregisterResponse {
-            header: response_header(revision),
+            header: header(revision),
             outcome: outcome.into(),
         };
 

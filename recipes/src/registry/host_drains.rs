@@ -19,11 +19,11 @@ use tenure_proto::tenure::v1::{
 
 use super::hosts::host_names;
 use super::keys::Range;
-use super::{Attempts, Registry, response_header, validate};
+use super::{Attempts, Registry, validate};
 use crate::check;
 use crate::key::ROOT;
 use crate::primitives::{NO_LEASE, Primitives};
-use crate::reads::{range_request, read_keys};
+use crate::reads::{header, range_request, read_keys};
 use crate::refusal::{Error, Reason, Refusal};
 use crate::step::Step;
 
@@ -107,7 +107,7 @@ impl<P: Primitives> Registry<P> {
             }
 
             match step.commit(&self.primitives).await? {
-                Some(revision) => return Ok(SetHostDrainResponse { header: response_header(revision) }),
+                Some(revision) => return Ok(SetHostDrainResponse { header: header(revision) }),
                 None => attempts.record_conflict()?,
             }
         }

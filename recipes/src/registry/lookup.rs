@@ -16,13 +16,13 @@ use super::mirror::{Mirror, Place};
 use super::policy;
 use super::selector::selects;
 use super::validate;
-use super::{Attempts, Registry, response_header};
+use super::{Attempts, Registry};
 use crate::cached_reads::CachedRead;
 pub(super) use crate::cached_reads::LATEST;
 use crate::pager::Pager;
 use crate::primitives::{Failure, Primitives};
 use crate::range_cache::CachedRange;
-use crate::reads::{Freshness, range_request};
+use crate::reads::{Freshness, header, range_request};
 use crate::refusal::Error;
 
 /// Maximum number of keys per range request.
@@ -108,7 +108,7 @@ impl<P: Primitives> Registry<P> {
             Some(ProtectedService { service: service.to_owned(), protection: Some(protection) })
         };
         let protections = services.into_iter().filter_map(protection_of).collect();
-        Ok(LookupResponse { header: response_header(revision), instances: selected, next, protections })
+        Ok(LookupResponse { header: header(revision), instances: selected, next, protections })
     }
 
     /// Returns the routable instances of a service, from this member's state.
@@ -143,7 +143,7 @@ impl<P: Primitives> Registry<P> {
             let cached = self.cached(&keys::service(&name), revision, Freshness::Serializable).await?;
             services.push(service_summary(name, kv, &cached.state));
         }
-        Ok(ListServicesResponse { header: response_header(revision), services, more: response.more })
+        Ok(ListServicesResponse { header: header(revision), services, more: response.more })
     }
 
     pub(super) fn range_of(&self, services: Option<&ServiceRange>) -> Range {

@@ -10,7 +10,6 @@ use super::departures::last_heard_unix_ms;
 use super::instance::{StoredInstance, add_failures, is_routable};
 use super::inventory::Inventory;
 use super::keys::{self, InstanceKey, ParsedKey, ServiceKey};
-use super::lookup::{LATEST, Scan};
 use super::loss::{ServiceCounts, is_mass_loss};
 use super::policy::Policy;
 use super::projection::PROJECTIONS_MAX;
@@ -92,20 +91,6 @@ impl<P: Primitives> Registry<P> {
             }
         }
         Err(Failure::contended(format!("too many concurrent changes to service {service:?}; retry")))
-    }
-
-    /// Reconciles every service. Called when a process takes over reconciliation and may have
-    /// missed changes.
-    pub async fn reconcile_all(&self) -> Result<(), Failure> {
-        let mut services = Vec::new();
-        let policies = keys::policies("");
-        let collect = |kv: KeyValue| services.extend(keys::parse_policy_key(&kv.key));
-        self.scan(&policies, LATEST, Freshness::Linearizable, Scan::KeysOnly, collect).await?;
-
-        for service in services {
-            self.reconcile(&service).await?;
-        }
-        Ok(())
     }
 
     /// Runs the service's next due transition. Returns whether more transitions may be due.

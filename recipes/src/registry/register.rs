@@ -13,12 +13,13 @@ use super::instance::{self, StoredInstance};
 use super::instance_state::InstanceState;
 use super::keys::{self, InstanceKey};
 use super::policy::{self, Policy};
-use super::{Attempts, Registry, response_header};
+use super::{Attempts, Registry};
 use super::{host_drains, remote};
 use super::{projection, validate};
 use crate::attempt::Attempt;
 use crate::numbers::HasSession;
 use crate::primitives::{Failure, NO_LEASE, Primitives, has_space};
+use crate::reads::header;
 use crate::refusal::{Error, Reason, Refusal};
 use crate::step::Step;
 
@@ -401,5 +402,5 @@ fn register_response(
     instance: Option<Instance>,
     ttl_s: i64,
 ) -> RegisterResponse {
-    RegisterResponse { header: response_header(revision), outcome: outcome.into(), instance, ttl_s }
+    RegisterResponse { header: header(revision), outcome: outcome.into(), instance, ttl_s }
 }

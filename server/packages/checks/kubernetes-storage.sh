@@ -9,7 +9,7 @@ cd "$(dirname "$0")/../../.."
 source .ci/lib.sh
 
 [ $# -le 1 ] || die "expected no argument, TENURED or dist, got '$*'"
-api_server="$(.ci/fetch/kube-apiserver.sh)"
+api_server="$(.ci/fetch/conda-forge.sh kubernetes-server 1.34.3)/kube-apiserver"
 home="$(mktemp -d)"
 trap 'rm -rf "$home"' EXIT
 

@@ -41,7 +41,7 @@ async fn acquire_and_release(store: Gated, session: i64, spec: LockSpec) {
     };
 
     store.checkpoint(&grants[0].token);
-    lock::release(&store, NAME, Token(grants[0].token), Some(&owner(session, "o")), 0).await.unwrap();
+    lock::release(&store, NAME, Token(grants[0].token), Some(&owner(session, "o")), 0, 0).await.unwrap();
 }
 
 /// Returns a state with one client for each of `specs`, and a reconciler.
@@ -50,7 +50,7 @@ fn initial_state(specs: &[LockSpec], rules: Rules) -> SystemState {
     for (session, spec) in (1..).zip(specs.iter().cloned()) {
         state.add_session_client(session, move |store| acquire_and_release(store, session, spec.clone()));
     }
-    state.add_reconciler(|store| async move { lock::reconcile(&store, NAME, 0).await.unwrap() });
+    state.add_reconciler(|store| async move { _ = lock::reconcile(&store, NAME, 0).await.unwrap() });
     state
 }
 

@@ -318,6 +318,6 @@ fn leaving_queue_aborts_pending_acquire() {
     let ticket = fixture.queue(request(2, "o", &[exclusive("x")]));
 
     assert!(fixture.leave("x", 2, "o"));
-    let waited = fixture.run(|store| async move { lock::wait_unless_left(&store, &ticket).await });
+    let waited = fixture.run(|store| async move { lock::wait(&store, &ticket).await });
     assert_eq!(waited, Err(Refusal::acquisition_ended().into()));
 }

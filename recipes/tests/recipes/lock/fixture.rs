@@ -103,7 +103,7 @@ impl Fixture {
         }
     }
 
-    pub fn wait(&mut self, ticket: &QueuePlace) -> TaskHandle<Result<Waited, Failure>> {
+    pub fn wait(&mut self, ticket: &QueuePlace) -> TaskHandle<Result<Waited, Error>> {
         let store = self.store.clone();
         let ticket = ticket.clone();
         self.tasks.start(async move { lock::wait(&store, &ticket).await })
@@ -128,7 +128,7 @@ impl Fixture {
     pub fn release(&self, name: &str, token: i64) -> bool {
         let name = name.to_owned();
         let released =
-            self.run(|store| async move { lock::release(&store, &name, Token(token), None, 0).await });
+            self.run(|store| async move { lock::release(&store, &name, Token(token), None, 0, 0).await });
         released.unwrap().is_some()
     }
 

@@ -231,7 +231,7 @@ async fn take_turns(store: Gated, session: i64, turns: Vec<Vec<LockSpec>>) {
 
         for grant in grants {
             let owner = owner(session, "o");
-            lock::release(&store, &grant.name, Token(grant.token), Some(&owner), 0).await.unwrap();
+            lock::release(&store, &grant.name, Token(grant.token), Some(&owner), 0, 0).await.unwrap();
         }
     }
 }

@@ -24,7 +24,7 @@ fn assert_no_grant(fixture: &Fixture, token: i64, owner: Option<Owner>) {
             assert!(matches!(converted, Converted::NotCurrent { .. }), "{converted:?}");
         }
         assert_eq!(lock::break_grant(&store, "x", Token(token), owner, &at_once).await.unwrap(), None);
-        assert_eq!(lock::release(&store, "x", Token(token), owner, 0).await.unwrap(), None);
+        assert_eq!(lock::release(&store, "x", Token(token), owner, 0, 0).await.unwrap(), None);
     });
 
     assert_eq!(fixture.store.revision(), revision);

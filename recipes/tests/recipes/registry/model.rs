@@ -296,7 +296,7 @@ fn compare_with_reference(seed: u64, coverage: &mut Coverage) {
 /// reference always does.
 fn reconcile_all(fixture: &mut Fixture) {
     let registry = fixture.registry.clone();
-    run(async move { registry.reconcile_all().await.unwrap() });
+    run(async move { registry.reconcile(SERVICE).await.unwrap() });
     fixture.tasks.settle();
 }
 

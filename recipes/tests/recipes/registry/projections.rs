@@ -215,7 +215,7 @@ fn interrupted_projection_change_is_completed_later() {
             0 => set_policy(&fixture, SERVICE, &wanted).unwrap(),
             _ => {
                 let registry = fixture.registry.clone();
-                run(async move { registry.reconcile_all().await.unwrap() });
+                run(async move { registry.reconcile(SERVICE).await.unwrap() });
             }
         }
 

@@ -49,9 +49,10 @@ impl Script {
                 let inbox = self.inbox.clone();
                 let name = client.name.clone();
                 self.tasks.start(async move {
-                    let text = match lock::wait(&store, &place).await.unwrap() {
-                        Waited::Granted { grants, .. } => describe_grants(&inbox, &grants),
-                        Waited::Gone { .. } => "the wait ends without a grant".to_owned(),
+                    let text = match lock::wait(&store, &place).await {
+                        Ok(Waited::Granted { grants, .. }) => describe_grants(&inbox, &grants),
+                        Ok(Waited::Gone { .. }) => "the wait ends without a grant".to_owned(),
+                        Err(error) => format!("the wait ends: {error}"),
                     };
                     inbox.add(&name, text);
                 });
@@ -64,7 +65,7 @@ impl Script {
         let name = args.string()?;
         let token = self.token(&client.name, &name, args)?;
 
-        let released = complete(lock::release(&self.store, &name, Token(token), None, UNIX_MS))?;
+        let released = complete(lock::release(&self.store, &name, Token(token), None, 0, UNIX_MS))?;
         Ok(released.map_or_else(|| not_current(token), |_| "released".to_owned()))
     }
 

@@ -109,7 +109,7 @@ impl JobsService {
     ) -> Result<LocalStore, Status> {
         let claims = claims::to_run_job(name);
         let store = self.store.open(author, claims.clone()).await?;
-        let holder = lock::holder(&store, name, token).await.map_err(reason::from_error)?;
+        let holder = lock::holder(&store, name, token, None).await.map_err(reason::from_error)?;
 
         let claims = claims::with_session(claims, holder.map_or(0, |owner| owner.session.lease()));
         self.store.open(author, claims).await

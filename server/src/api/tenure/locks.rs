@@ -301,8 +301,7 @@ impl LocksService {
         let store = self.store_for_owner(author, &name, owner.as_ref()).await?;
 
         let unix_ms = self.store.unix_ms();
-        let released =
-            lock::release_tracked(&store, &name, token, owner.as_ref(), acquisition_id, unix_ms).await;
+        let released = lock::release(&store, &name, token, owner.as_ref(), acquisition_id, unix_ms).await;
 
         let (outcome, header) = match released.map_err(reason::from_error)? {
             Some(revision) => (ReleaseOutcome::Released, self.header_at(revision)),
@@ -325,7 +324,7 @@ impl LocksService {
             return Ok(explicit);
         }
         let store = self.store_for_owner(author, name, None).await?;
-        let holder = lock::holder_matching(&store, name, token, explicit.as_ref()).await;
+        let holder = lock::holder(&store, name, token, explicit.as_ref()).await;
         Ok(holder.map_err(reason::from_error)?.or(explicit))
     }
 

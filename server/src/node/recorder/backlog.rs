@@ -336,6 +336,8 @@ fn hash(name: &[u8]) -> usize {
 mod tests {
     use tenure_state::{RecordId, Revision};
 
+    use tenure_recipes::ROOT;
+
     use super::*;
 
     /// Releases a grant with this token in the next revision.

@@ -91,7 +91,7 @@ impl PendingAcquire {
             self.waiter = Some(waiter.clone());
             let outcome = tokio::select! {
                 biased;
-                outcome = Box::pin(lock::wait_unless_left(&self.store, &waiter)) => outcome,
+                outcome = Box::pin(lock::wait(&self.store, &waiter)) => outcome,
                 () = &mut timeout => return Ok(Outcome::TimedOut { waiter }),
             };
 
