@@ -13,6 +13,7 @@ use std::time::Duration;
 use clap::Args;
 use tenure_client::{Client, Error, Options, TlsFiles, endpoint_url};
 use tenure_proto::etcdserverpb::StatusResponse;
+use tenure_proto::majority;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
@@ -325,7 +326,7 @@ async fn explain_outage(failure: &Failure) -> Option<String> {
     }
 
     let voters = availability.members;
-    let quorum = voters / 2 + 1;
+    let quorum = majority(voters);
     let hint = if reachable < quorum {
         format!("a quorum needs {quorum}: start the other members")
     } else {

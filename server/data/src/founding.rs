@@ -28,6 +28,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use tenure_proto::internal::{ClusterDescription, Node, SeedDescription, StoredMember, Timeline, Vacancy};
+use tenure_proto::majority;
 
 use crate::ids::{ClusterId, MemberId};
 
@@ -307,7 +308,8 @@ impl Candidate {
     }
 
     fn is_majority_with(&self, others: usize) -> bool {
-        2 * (1 + others) > self.members.len()
+        let count = 1 + others;
+        count >= majority(self.members.len())
     }
 
     /// Leaves the founding to the member with the lowest URL among `others` and this one.
@@ -387,7 +389,7 @@ impl<'a> Cluster<'a> {
         // An added member is listed as a voter before it votes. Versions before 0.2.0 do not tell.
         let ids = &self.newest.voters;
         let voting = || voters(self.newest).filter(|voter| ids.is_empty() || ids.contains(&voter.id));
-        2 * voting().filter(is_present).count() > voting().count()
+        voting().filter(is_present).count() >= majority(voting().count())
     }
 
     fn refusal(&self) -> Decision {

@@ -29,7 +29,7 @@ pub fn majority(clocks: &[(String, Reading)]) -> Option<Reading> {
     let median = *readings.get(readings.len() / 2)?;
 
     let agreeing = readings.iter().filter(|reading| reading.skew_ms(median).is_none());
-    (agreeing.count() > readings.len() / 2).then_some(median)
+    (agreeing.count() >= tenure_proto::majority(readings.len())).then_some(median)
 }
 
 /// Returns a problem for each wrong clock, or one without a name if no majority agrees.

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tenure_proto::internal::RefusedCandidate;
+use tenure_proto::majority;
 use tenure_proto::tenure::v1::election_policy::Preemption;
 use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::{Candidate, ElectionPolicy, ElectionTerm, RankReport};
@@ -235,7 +236,7 @@ impl Election {
         }
 
         let quorum = self.policy.quorum();
-        let has_majority = 2 * listed.iter().filter(|id| ids.contains(id)).count() > listed.len();
+        let has_majority = listed.iter().filter(|id| ids.contains(id)).count() >= majority(listed.len());
         (2 * quorum < listed.len() as i64 && has_majority).then(|| {
             let predicate =
                 format!("has a quorum of {quorum} among {} replicas, so a lagging one can win", listed.len());

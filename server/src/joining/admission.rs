@@ -12,6 +12,7 @@ use futures::future::join_all;
 use tenure_data::data_dir::{Identity, Origin};
 use tenure_data::ids::MemberId;
 use tenure_proto::internal::{ClusterDescription, DescribeRequest};
+use tenure_proto::majority;
 
 use super::{Error, check_cluster, check_first_start, describe};
 use crate::peers::Peers;
@@ -179,7 +180,8 @@ impl<'a> Admission<'a> {
     }
 
     fn is_quorum(&self, responses: &Responses) -> bool {
-        2 * self.voters.iter().filter(|voter| self.is_present(**voter, responses)).count() > self.voters.len()
+        let present = self.voters.iter().filter(|voter| self.is_present(**voter, responses));
+        present.count() >= majority(self.voters.len())
     }
 }
 

@@ -25,6 +25,7 @@ use tenure_proto::etcdserverpb::alarm_request::AlarmAction;
 use tenure_proto::etcdserverpb::{AlarmRequest, AlarmType};
 use tenure_proto::internal::HistorySum;
 use tenure_proto::internal::command::Operation;
+use tenure_proto::majority;
 use tenure_state::level::{AUTH, INTERNAL_HISTORY};
 use tenure_state::{Fatal, Machine, Revision};
 
@@ -307,12 +308,12 @@ impl Verdict {
     /// Marks as corrupt each member whose checksum differs from the majority's, or else the leader's.
     fn new(leader: u64, checksums: &BTreeMap<u64, HistorySum>) -> Verdict {
         let votes = |sum: &HistorySum| checksums.values().filter(|other| *other == sum).count();
-        let majority = checksums.values().find(|sum| 2 * votes(sum) > checksums.len());
-        let reference = majority.or(checksums.get(&leader));
+        let agreed = checksums.values().find(|sum| votes(sum) >= majority(checksums.len()));
+        let reference = agreed.or(checksums.get(&leader));
 
         let corrupt =
             checksums.iter().filter(|(_, sum)| Some(*sum) != reference).map(|(member, _)| *member).collect();
-        Verdict { corrupt, by_majority: majority.is_some() }
+        Verdict { corrupt, by_majority: agreed.is_some() }
     }
 }
 

@@ -14,6 +14,7 @@ use tenure_grpc::internal::feature_level_client::FeatureLevelClient;
 use tenure_grpc::internal::feature_level_server::{FeatureLevel, FeatureLevelServer};
 use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{KnownLevelRequest, KnownLevelResponse, LevelRaise};
+use tenure_proto::majority;
 use tenure_state::level::{LATEST, OLDEST};
 use tenure_state::{Member, Refusal};
 use tonic::{Code, Request, Response, Status};
@@ -257,7 +258,7 @@ impl Raiser {
 fn common_level(reported: &[Reported], voters: &[u64]) -> Option<u32> {
     let responding =
         reported.iter().filter(|(member, support)| support.is_some() && voters.contains(&member.id));
-    let has_quorum = 2 * responding.count() > voters.len();
+    let has_quorum = responding.count() >= majority(voters.len());
     let lowest = reported.iter().filter_map(|(_, support)| Some(support.as_ref()?.allowed)).min();
     let lowest = lowest.filter(|lowest| has_quorum && *lowest >= OLDEST)?;
 

@@ -26,6 +26,7 @@ use openraft::errors::{Fatal, RaftError};
 use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
 use parking_lot::Mutex;
 use tenure_data::ids::MemberId;
+use tenure_proto::majority;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
@@ -273,7 +274,7 @@ async fn wins_pre_vote(raft: &Raft, peers: &Peers, leader_vote: Vote) -> bool {
     let mut granted = BTreeSet::from([local_id]);
     let is_quorum = |granted: &BTreeSet<u64>| {
         let mut configurations = stored.membership().get_joint_config().iter();
-        configurations.all(|voters| voters.intersection(granted).count() > voters.len() / 2)
+        configurations.all(|voters| voters.intersection(granted).count() >= majority(voters.len()))
     };
     while !is_quorum(&granted) {
         let Some(voter) = responses.next().await else { return false };

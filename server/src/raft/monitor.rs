@@ -15,6 +15,7 @@ use openraft::type_config::alias::InstantOf;
 use tenure_data::ids::MemberId;
 use tenure_disk::wal::Inspector;
 use tenure_proto::internal::DiskReport;
+use tenure_proto::majority;
 use tokio::sync::watch;
 
 use super::contacts::{ContactTable, Contacts};
@@ -321,7 +322,7 @@ impl Monitor {
         let others = membership.voter_ids().filter(|id| *id != metrics.id);
         let cluster = Cluster {
             election_ms: self.election_ms,
-            quorum: membership.voter_ids().count() / 2 + 1,
+            quorum: majority(membership.voter_ids().count()),
             storing: self.sampler.storing(),
             disks: table.disks,
             voters: others.filter_map(|id| self.check_voter(table, metrics, id)).collect(),

@@ -51,7 +51,7 @@ impl Members {
     /// clocks differ.
     pub async fn median_unix_ms(&self) -> u64 {
         let voters = self.consensus.voters();
-        let majority = voters.len() / 2 + 1;
+        let majority = tenure_proto::majority(voters.len());
         let mut probes: FuturesUnordered<_> = voters.iter().map(|voter| self.probe(*voter)).collect();
 
         // Offsets are relative to this member's clock.

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use tenure_proto::internal::membership_change::Operation;
 use tenure_proto::internal::{AddMember, UpdateMember};
+use tenure_proto::majority;
 
 use crate::raft::Change;
 
@@ -168,7 +169,7 @@ impl ClusterStatus {
     fn check_removal(&self, member: &MemberStatus) -> Result<(), Refused> {
         let remaining = || self.voters().filter(|other| other.id != member.id);
         let started = remaining().filter(|other| other.started).count();
-        if started < remaining().count() / 2 + 1 {
+        if started < majority(remaining().count()) {
             return Err(Refused::NotEnoughStarted);
         }
 
@@ -180,7 +181,7 @@ impl ClusterStatus {
         let voters = self.voters().count();
         let connected = self.voters().filter(|member| member.connected).count();
         // `connected` includes the member to remove, so it must exceed the new quorum.
-        let new_quorum = (voters - 1) / 2 + 1;
+        let new_quorum = majority(voters - 1);
         if connected <= new_quorum {
             return Err(Refused::Unhealthy);
         }
@@ -215,7 +216,7 @@ impl ClusterStatus {
         // Count the learner as the started voter that it will be.
         let voters = self.voters().count() + 1;
         let started = self.voters().filter(|member| member.started).count() + 1;
-        if rules.strict && started < voters / 2 + 1 {
+        if rules.strict && started < majority(voters) {
             return Err(Refused::NotEnoughStarted);
         }
 
@@ -237,7 +238,7 @@ impl ClusterStatus {
         let started = self.voters().filter(|member| member.started).count();
         // A cluster of one cannot grow to two in any other way.
         let is_second_voter = started == 1 && voters == 2;
-        is_second_voter || started > voters / 2
+        is_second_voter || started >= majority(voters)
     }
 
     /// Returns whether the connected voters would still form a quorum after adding a voter that is
@@ -245,7 +246,7 @@ impl ClusterStatus {
     fn has_connected_quorum_after_add(&self) -> bool {
         let voters = self.voters().count();
         let connected = self.voters().filter(|member| member.connected).count();
-        voters == 1 || connected > voters.div_ceil(2)
+        voters == 1 || connected >= majority(voters + 1)
     }
 
     fn is_any_url_taken(&self, peer_urls: &[String], except_id: Option<u64>) -> bool {

@@ -14,6 +14,7 @@ use clap::Args;
 use tenure_data::data_dir;
 use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use tenure_proto::etcdserverpb::StatusRequest;
+use tenure_proto::majority;
 use tokio::sync::mpsc;
 
 use self::member::{Member, MemberEvent};
@@ -93,7 +94,7 @@ impl Cluster {
             }
 
             // Without a quorum the remaining members would wait forever.
-            let has_quorum = running.members.len() * 2 > usize::from(self.members);
+            let has_quorum = running.members.len() >= majority(self.members.into());
             if !is_ready && !has_quorum {
                 running.stop(&mut signals, &mut events).await?;
                 return Err(Failure::failed("too many members exited during startup; see their logs above"));

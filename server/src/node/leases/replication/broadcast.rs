@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use tenure_data::ids::MemberId;
 use tenure_grpc::internal::witness_client::WitnessClient;
 use tenure_proto::internal::{LeaseSync, WitnessRequest, WitnessResponse};
+use tenure_proto::majority;
 use tenure_state::{LeaseId, Millis};
 use tokio::sync::Notify;
 use tokio::time::MissedTickBehavior;
@@ -329,8 +330,8 @@ impl Broadcaster {
     /// Completes the current round if a majority has acknowledged it. If the set of voters changed
     /// during the round, requeues the renewals instead.
     fn complete_if_recorded(&mut self) {
-        let majority = self.voters.len() / 2 + 1;
-        let Some(round) = self.round.take_if(|round| round.acks >= majority) else { return };
+        let quorum = majority(self.voters.len());
+        let Some(round) = self.round.take_if(|round| round.acks >= quorum) else { return };
 
         // A majority of an outdated set of voters proves nothing, so the round is then repeated.
         if self.broadcast.consensus.voters() == self.voters {

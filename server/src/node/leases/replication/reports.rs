@@ -40,7 +40,7 @@ pub async fn collect_reports(
         return;
     }
 
-    let majority = voters.len() / 2 + 1;
+    let majority = tenure_proto::majority(voters.len());
     let others = voters.iter().filter(|voter| **voter != local_id);
     let mut requests: FuturesUnordered<_> = others
         .map(|voter| fetch_report_with_retry(shared_lessor, peers, *voter, term, applied_index))

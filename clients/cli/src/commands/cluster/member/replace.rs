@@ -12,6 +12,7 @@ use shell_words::quote;
 use tenure_client::proto::etcdserverpb::Member;
 use tenure_client::{Client, Error};
 use tenure_data::urls::Url;
+use tenure_proto::majority;
 use tokio::net::TcpStream;
 use tonic::transport::Uri;
 
@@ -225,7 +226,7 @@ fn check_quorum(
     let voters: Vec<&Member> = members.iter().filter(|member| !member.is_learner).collect();
     let others = || voters.iter().filter(|voter| voter.id != old.id);
     // A single voter may always add a second one, which votes only once it has caught up.
-    let quorum = if others().count() == 1 { 1 } else { voters.len() / 2 + 1 };
+    let quorum = if others().count() == 1 { 1 } else { majority(voters.len()) };
 
     // A member has no name until it has started.
     let started = others().filter(|voter| !voter.name.is_empty()).count();
