@@ -4,7 +4,7 @@
 //! example.
 
 use percent_encoding::percent_decode_str;
-use tenure_proto::GRPC_CODES;
+use tenure_proto::{EtcdError, GRPC_CODES};
 
 /// A failed call. If it was a write, it may have been applied nevertheless.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -52,6 +52,10 @@ impl Failure {
     /// Creates a failure for a setup step, such as starting a server or loading data.
     pub(crate) fn setup(message: impl Into<String>) -> Self {
         Self { code: "Setup", message: message.into() }
+    }
+
+    pub(crate) fn is(&self, error: EtcdError) -> bool {
+        self.message == error.text()
     }
 
     pub(crate) fn is_disconnected(&self) -> bool {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
+use tenure_proto::EtcdError;
 use tenure_proto::etcdserverpb::request_op::Request;
 use tenure_proto::etcdserverpb::{
     CompactionRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
@@ -108,7 +109,7 @@ impl History {
 
         match connection.method(COMPACT).call(&CompactionRequest { revision, physical: false }).await {
             // The server has compacted further by itself.
-            Err(failure) if failure.message.contains("has been compacted") => Ok(()),
+            Err(failure) if failure.is(EtcdError::Compacted) => Ok(()),
             result => result.map(drop),
         }
     }

@@ -1,6 +1,7 @@
 //! Turns a server's authentication on, with a user for the load.
 
 use prost::Message;
+use tenure_proto::EtcdError;
 use tenure_proto::authpb::Permission;
 use tenure_proto::authpb::permission::Type;
 use tenure_proto::etcdserverpb::{
@@ -47,7 +48,7 @@ async fn call_idempotent(
     message: &impl Message,
 ) -> Result<(), Failure> {
     match connection.method(path).call(message).await {
-        Err(failure) if failure.message.contains("already exists") => Ok(()),
+        Err(failure) if failure.is(EtcdError::UserExists) || failure.is(EtcdError::RoleExists) => Ok(()),
         result => result.map(drop),
     }
 }

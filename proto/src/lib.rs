@@ -12,8 +12,9 @@
 //!   internal/   Tenure's log entries, snapshots and peer protocol. May change between versions.
 //!   google/api/ the part of the HTTP annotations that the files above need.
 //!   build.rs    compiles these files without protoc, and passes their descriptors to grpc/build.rs.
-//!   src/        this crate: generated messages, and [`DESCRIPTORS`].
+//!   src/        this crate: generated messages, [`DESCRIPTORS`], [`EtcdError`] and [`majority`].
 //!   grpc/       the crate `tenure-grpc`: servers and clients for the messages of this crate.
+//!   shared/     crates that the server and its clients share: TLS, name lookups, health probes, units.
 //!   tests/      compares etcd/ with other projects' builds of the same API, kept as tables in tests/peer/.
 //! ```
 //!
@@ -21,11 +22,13 @@
 //! `granted_ttl`, `peerURLs` is `peer_urls`, `HashKVRequest` is `HashKvRequest`, `Permission.Type`
 //! is `permission::Type`. `bytes` fields are [`bytes::Bytes`], and maps are `BTreeMap`.
 
+mod etcd_error;
 pub mod job;
 mod quorum;
 pub mod range;
 pub mod registry;
 
+pub use etcd_error::EtcdError;
 pub use quorum::majority;
 
 /// All compiled files and their imports, as an encoded `google.protobuf.FileDescriptorSet`.

@@ -64,7 +64,7 @@ pub use local::Head;
 use pipeline::Pipeline;
 pub use pipeline::audit::{Audit, log_startup_change};
 use pipeline::authentication::Authenticator;
-pub use pipeline::authentication::{Credentials, lacks_credentials};
+pub use pipeline::authentication::{Credentials, is_denial, lacks_credentials};
 use pipeline::limits::MessageLimits;
 use pipeline::preconditions::Preconditions;
 pub use reason::not_serving as not_serving_status;

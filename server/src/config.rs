@@ -138,7 +138,7 @@ fn validate(sources: Sources) -> Validation {
             Ok(_) => valid.push(pair),
             Err(invalid) => {
                 errors.push(setting.invalid_value_error(&invalid.reason));
-                invalid_flags.push(format!("--{name}"));
+                invalid_flags.push(name);
             }
         }
     }
@@ -156,9 +156,9 @@ fn validate(sources: Sources) -> Validation {
         Ok(_) => Err(errors),
         Err(check_errors) => {
             // Flags that failed to parse were replaced by their defaults for the check. Drop the
-            // errors that mention those flags, because they would be misleading.
+            // errors that such a default may have caused, because they would be misleading.
             let is_independent =
-                |error: &Error| !invalid_flags.iter().any(|flag| error.message.contains(flag.as_str()));
+                |error: &Error| !error.flags.iter().any(|flag| invalid_flags.contains(&flag));
             errors.extend(check_errors.into_iter().filter(is_independent));
             Err(errors)
         }
@@ -399,6 +399,8 @@ pub struct Error {
     message: String,
     exit_code: u8,
     json_requested: bool,
+    /// The flags whose default values can cause this error.
+    flags: Vec<String>,
 }
 
 impl Error {
@@ -426,11 +428,15 @@ impl Error {
 
     /// Returns the error for a setting that cannot be parsed.
     fn usage(message: String) -> Error {
-        Error { message, exit_code: 2, json_requested: false }
+        Error { message, exit_code: 2, json_requested: false, flags: Vec::new() }
     }
 
     /// Returns the error for a setting that parses but cannot be used.
     fn check(message: String) -> Error {
-        Error { message, exit_code: 1, json_requested: false }
+        Error { message, exit_code: 1, json_requested: false, flags: Vec::new() }
+    }
+
+    fn depending_on(self, flags: &[&str]) -> Error {
+        Error { flags: flags.iter().map(ToString::to_string).collect(), ..self }
     }
 }

@@ -177,7 +177,7 @@ async fn serve_page(shared: &Shared, head: &Parts) -> Response<Body> {
     let is_discovery = head.uri.path() == prometheus::PATH;
     let check_error = if is_discovery { prometheus::authorize(&shared.api, head).await.err() } else { None };
     if let Some(status) = &check_error
-        && prometheus::is_auth_failure(status)
+        && crate::api::is_denial(status)
     {
         return prometheus::unauthorized(status);
     }

@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use tenure_data::ids::{ClusterId, MemberId};
 use tenure_data::recovery::replaces;
 use tenure_data::urls::Url;
+use tenure_proto::EtcdError;
 use tenure_proto::internal::Timeline;
 use tokio::sync::{Notify, watch};
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
@@ -419,7 +420,7 @@ impl Peers {
 }
 
 fn cluster_mismatch() -> Status {
-    Status::new(Code::FailedPrecondition, "etcdserver: cluster ID mismatch")
+    Status::new(Code::FailedPrecondition, EtcdError::ClusterIdMismatch)
 }
 
 /// Returns the refusal that makes `caller` stop.

@@ -7,6 +7,7 @@ use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
+use tenure_proto::EtcdError;
 use tenure_proto::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, PutRequest, RangeRequest, RangeResponse, TxnRequest,
 };
@@ -114,7 +115,7 @@ async fn put_large_values(server: &Endpoint, keys: &Keys) -> Result<(), Failure>
         let value = values.random(&mut SmallRng::seed_from_u64(number));
         let request = PutRequest { key: keys.key(number), value, ..Default::default() };
         match connection.method(PUT).call(&request).await {
-            Err(failure) if failure.message.contains("too many requests") => sleep(RETRY_PAUSE).await,
+            Err(failure) if failure.is(EtcdError::TooManyRequests) => sleep(RETRY_PAUSE).await,
             result => return result.map(drop),
         }
     };

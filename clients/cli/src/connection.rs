@@ -300,11 +300,9 @@ async fn explain_outage(failure: &Failure) -> Option<String> {
 
     let (availability, statuses) = tokio::join!(client.try_availability(), fetch_statuses(client));
     if let Some(reasons) = explain_waiting(&statuses) {
-        let is_repeated = statuses
-            .iter()
-            .filter_map(MemberStatus::waiting_reason)
-            .any(|reason| failure.to_string().contains(reason));
-        return Some(if is_repeated { reasons } else { format!("{reasons} ({failure})") });
+        // The reasons fully explain a call that no member has executed.
+        let is_explained = matches!(failure.cause(), Some(Error::Unavailable(_)));
+        return Some(if is_explained { reasons } else { format!("{reasons} ({failure})") });
     }
 
     let Some(availability) = availability else {

@@ -5,6 +5,7 @@ use std::fmt;
 use std::process::ExitCode;
 
 use tenure_data::backup;
+use tenure_proto::EtcdError;
 
 /// The reason why a member that runs cannot log a user in.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -36,6 +37,7 @@ pub struct Failure {
     /// The same request may succeed later.
     is_temporary: bool,
     obstacle: Option<Obstacle>,
+    cause: Option<Box<tenure_client::Error>>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -54,26 +56,22 @@ enum Kind {
     NotFound = 127,
 }
 
-/// Server errors that do not say what to do, each with its remedy. The server keeps etcd's texts,
-/// because clients match them.
-const REMEDIES: [(&str, &str); 11] = [
+/// Server errors that do not say what to do, each with its remedy. The server keeps the texts of
+/// etcd and grpc-go, because clients match them.
+const REMEDIES: [(&str, &str); 10] = [
     (
-        "etcdserver: permission denied",
+        EtcdError::PermissionDenied.text(),
         "`tenure whoami` shows this user's permissions, and root adds one with `tenure grant USER KIND NAME`; \
          a lease or session may also belong to another user",
     ),
-    ("has no capacity", "pass --capacity, or set it with `tenure policy lock NAME --capacity N`"),
-    ("etcdserver: user name is empty", "authentication is enabled: pass --user, or --cert and --key"),
-    ("etcdserver: root user does not exist", "create it with `tenure user add root --role root`"),
-    ("etcdserver: root user does not have root role", "grant it with `tenure user grant root root`"),
+    (EtcdError::UserEmpty.text(), "authentication is enabled: pass --user, or --cert and --key"),
+    (EtcdError::RootUserMissing.text(), "create it with `tenure user add root --role root`"),
+    (EtcdError::RootRoleMissing.text(), "grant it with `tenure user grant root root`"),
+    (EtcdError::Compacted.text(), "the history is already compacted to that revision or a later one"),
+    (EtcdError::FutureRevision.text(), "`tenure endpoint status` shows the current revision"),
+    (EtcdError::NoSpace.text(), "delete keys and run `tenure compact`, or raise --quota-backend-bytes"),
     (
-        "required revision has been compacted",
-        "the history is already compacted to that revision or a later one",
-    ),
-    ("required revision is a future revision", "`tenure endpoint status` shows the current revision"),
-    ("database space exceeded", "delete keys and run `tenure compact`, or raise --quota-backend-bytes"),
-    (
-        "etcdserver: unhealthy cluster",
+        EtcdError::Unhealthy.text(),
         "the change could cost the quorum; `tenure doctor` shows the members to start or remove first",
     ),
     ("unknown service etcdserverpb.", "the endpoint may be a peer port; use the member's client URL"),
@@ -87,6 +85,7 @@ const REMEDIES: [(&str, &str); 11] = [
 impl From<tenure_client::Error> for Failure {
     fn from(error: tenure_client::Error) -> Failure {
         let is_temporary = error.is_temporary();
+        let cause = Some(Box::new(error.clone()));
         let failure = match error {
             tenure_client::Error::Unavailable(_) | tenure_client::Error::Untrusted(_) => {
                 Failure { no_response: true, connection_failed: true, ..Failure::unreachable(error) }
@@ -94,18 +93,16 @@ impl From<tenure_client::Error> for Failure {
             tenure_client::Error::Unknown(_) => {
                 Failure { no_response: true, connection_failed: true, ..Failure::failed(error) }
             }
-            tenure_client::Error::Refused { text, .. } if text == "etcdserver: user name is empty" => {
-                Failure::failed(
-                    "authentication is required: pass --user NAME, with the password at the prompt or in TENURE_PASSWORD, \
+            _ if error.etcd_error() == Some(EtcdError::UserEmpty) => Failure::failed(
+                "authentication is required: pass --user NAME, with the password at the prompt or in TENURE_PASSWORD, \
                      or a client certificate with --cert and --key",
-                )
-            }
+            ),
             tenure_client::Error::Refused { code: tonic::Code::PermissionDenied, .. } => {
                 Failure { is_denied: true, ..Failure::failed(error) }
             }
             error => Failure::failed(error),
         };
-        Failure { is_temporary, ..failure }
+        Failure { is_temporary, cause, ..failure }
     }
 }
 
@@ -125,6 +122,7 @@ impl Failure {
             is_denied: false,
             is_temporary: false,
             obstacle: None,
+            cause: None,
         }
     }
 
@@ -135,6 +133,11 @@ impl Failure {
 
     pub fn obstacle(&self) -> Option<&Obstacle> {
         self.obstacle.as_ref()
+    }
+
+    /// Returns the error of the client library from which this failure was converted.
+    pub fn cause(&self) -> Option<&tenure_client::Error> {
+        self.cause.as_deref()
     }
 
     pub fn is_temporary(&self) -> bool {

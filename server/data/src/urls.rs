@@ -5,8 +5,22 @@
 use std::fmt;
 use std::net::IpAddr;
 
-const UNIX_PEER_ERROR: &str =
-    "a peer URL must use http:// or https://, because other members cannot reach a Unix socket";
+/// The reason why a text is not a URL. Each variant holds that text.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("URL scheme must be http or https: {0}")]
+    Scheme(String),
+    #[error("URL must contain a socket path such as unix:///run/tenure.sock: {0}")]
+    SocketPath(String),
+    #[error("URL must not contain {1}: {0}")]
+    ExtraPart(String, &'static str),
+    #[error("URL address does not have the form \"host:port\": {0}")]
+    Address(String),
+    #[error("unexpected empty host ({0})")]
+    EmptyHost(String),
+    #[error("a peer URL must use http:// or https://, because other members cannot reach a Unix socket: {0}")]
+    UnixPeer(String),
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Scheme {
@@ -29,38 +43,35 @@ pub struct Url {
 
 impl Url {
     /// Parses an advertised URL: `http(s)://host:port` or `unix(s)://path`.
-    pub fn parse_advertised(text: &str) -> Result<Url, String> {
+    pub fn parse_advertised(text: &str) -> Result<Url, Error> {
         let text = text.trim();
         let (scheme, address) = split_scheme(text)?;
 
         if matches!(scheme, Scheme::Unix | Scheme::Unixs) {
             // As in etcd, everything after `://` is the socket path, which may be relative.
             if address.is_empty() || address.contains(['?', '#', '\0']) {
-                return Err(format!(
-                    "URL must contain a socket path such as unix:///run/tenure.sock: {text}"
-                ));
+                return Err(Error::SocketPath(text.into()));
             }
             return Ok(Url { text: text.to_owned(), scheme, host: address.to_owned(), port: 0 });
         }
 
         if let Some(index) = address.find(['/', '?', '#', '@']) {
             let part = if address[index..].starts_with('/') { "a path" } else { "a user, query or fragment" };
-            return Err(format!("URL must not contain {part}: {text}"));
+            return Err(Error::ExtraPart(text.into(), part));
         }
-        let (host, port) = split_host_port(address)
-            .ok_or(format!("URL address does not have the form \"host:port\": {text}"))?;
+        let (host, port) = split_host_port(address).ok_or_else(|| Error::Address(text.into()))?;
         if host.is_empty() {
-            return Err(format!("unexpected empty host ({text})"));
+            return Err(Error::EmptyHost(text.into()));
         }
         Ok(Url { text: text.to_owned(), scheme, host: host.to_owned(), port })
     }
 
     /// Parses a peer URL, which must be HTTP or HTTPS.
-    pub fn parse_peer(text: &str) -> Result<Url, String> {
+    pub fn parse_peer(text: &str) -> Result<Url, Error> {
         let url = Url::parse_advertised(text)?;
         match url.scheme {
             Scheme::Http | Scheme::Https => Ok(url),
-            Scheme::Unix | Scheme::Unixs => Err(format!("{UNIX_PEER_ERROR}: {url}")),
+            Scheme::Unix | Scheme::Unixs => Err(Error::UnixPeer(url.text)),
         }
     }
 
@@ -175,7 +186,10 @@ pub fn parse_peer_urls(text: &str) -> Result<Vec<Url>, String> {
 }
 
 /// Parses comma-separated URLs. Returns them sorted and without duplicates, like etcd.
-pub fn parse_list<U: Ord>(text: &str, parse: impl Fn(&str) -> Result<U, String>) -> Result<Vec<U>, String> {
+pub fn parse_list<U: Ord, E: fmt::Display>(
+    text: &str,
+    parse: fn(&str) -> Result<U, E>,
+) -> Result<Vec<U>, String> {
     const EXAMPLE: &str = "expected a URL such as http://10.0.0.1:2379";
     if text.trim().is_empty() {
         return Err(format!("no URL given; {EXAMPLE}"));
@@ -188,8 +202,8 @@ pub fn parse_list<U: Ord>(text: &str, parse: impl Fn(&str) -> Result<U, String>)
     Ok(urls)
 }
 
-fn split_scheme(text: &str) -> Result<(Scheme, &str), String> {
-    let unknown = || format!("URL scheme must be http or https: {text}");
+fn split_scheme(text: &str) -> Result<(Scheme, &str), Error> {
+    let unknown = || Error::Scheme(text.into());
     let (scheme, address) = text.split_once("://").ok_or_else(unknown)?;
     match scheme.to_ascii_lowercase().as_str() {
         "http" => Ok((Scheme::Http, address)),
@@ -257,7 +271,7 @@ mod tests {
         ];
 
         for (text, expected) in cases {
-            assert_eq!(Url::parse_advertised(text).unwrap_err(), expected);
+            assert_eq!(Url::parse_advertised(text).unwrap_err().to_string(), expected);
         }
     }
 

@@ -1,7 +1,6 @@
-//! Converts errors to gRPC codes with etcd's exact texts, which clients compare letter by letter.
-//! No other module does this for etcd's services.
+//! Converts the errors of the node and of recipes to the status codes and texts of etcd's services.
 
-use tenure_proto::GRPC_CODES;
+use tenure_proto::{EtcdError, GRPC_CODES};
 use tenure_recipes::{Cause, Failure};
 use tenure_state::{AuthRefusal, Refusal};
 use tonic::{Code, Status};
@@ -19,17 +18,12 @@ pub fn from_error(error: Error) -> Status {
     match error {
         Error::Refused(refusal) => from_refusal(&refusal),
         Error::Unavailable(unavailable) => from_unavailable(unavailable),
-        Error::TooLarge => {
-            ErrorKind::Refused.status(Code::InvalidArgument, "etcdserver: request is too large")
-        }
+        Error::TooLarge => ErrorKind::Refused.status(Code::InvalidArgument, EtcdError::RequestTooLarge),
         Error::Budget(refused) => refused.into(),
         Error::Membership(refused) => from_membership_error(refused),
-        Error::NotLeader => ErrorKind::NotServed.status(Code::FailedPrecondition, "etcdserver: not leader"),
-        Error::BadTransferee => {
-            ErrorKind::Refused.status(Code::FailedPrecondition, "etcdserver: bad leader transferee")
-        }
-        Error::TransferFailed => ErrorKind::Interrupted
-            .status(Code::Unknown, "etcdserver: request timed out, leader transfer took too long"),
+        Error::NotLeader => ErrorKind::NotServed.status(Code::FailedPrecondition, EtcdError::NotLeader),
+        Error::BadTransferee => ErrorKind::Refused.status(Code::FailedPrecondition, EtcdError::BadTransferee),
+        Error::TransferFailed => ErrorKind::Interrupted.status(Code::Unknown, EtcdError::TransferTimedOut),
         Error::Fatal(fatal) => {
             tracing::error!(%fatal, "request failed because of a fatal error on this member");
             stopped()
@@ -39,7 +33,7 @@ pub fn from_error(error: Error) -> Status {
 
 /// Returns the status that ends a stream when this member stops.
 pub fn stopped() -> Status {
-    ErrorKind::Interrupted.status(Code::Unavailable, "etcdserver: server stopped")
+    ErrorKind::Interrupted.status(Code::Unavailable, EtcdError::Stopped)
 }
 
 /// Returns the status of a failed renewal, which is always `Unavailable`. Clients treat any other
@@ -55,25 +49,19 @@ pub fn from_renewal_error(error: Error) -> Status {
 pub fn from_failure(failure: Failure) -> Status {
     match failure {
         Failure::Unavailable(outage) | Failure::Unknown(outage) => {
-            let text = match outage.cause {
-                Cause::NoLeader => "etcdserver: no leader",
-                Cause::LeaderChanged => "etcdserver: leader changed",
-                Cause::NoQuorum => "etcdserver: request timed out",
-                Cause::Overloaded => "etcdserver: too many requests",
-                Cause::Stopping => "etcdserver: server stopped",
+            let error = match outage.cause {
+                Cause::NoLeader => EtcdError::NoLeader,
+                Cause::LeaderChanged => EtcdError::LeaderChanged,
+                Cause::NoQuorum => EtcdError::TimedOut,
+                Cause::Overloaded => EtcdError::TooManyRequests,
+                Cause::Stopping => EtcdError::Stopped,
             };
-            reason::outage_kind(outage.cause).status(Code::Unavailable, text)
+            reason::outage_kind(outage.cause).status(Code::Unavailable, error)
         }
-        Failure::LeaseUnknown => {
-            ErrorKind::Refused.status(Code::Unknown, "etcdserver: requested lease not found")
-        }
-        Failure::LeaseExists => ErrorKind::Refused.status(Code::Unknown, "etcdserver: lease already exists"),
-        Failure::Exhausted(_) => {
-            ErrorKind::Refused.status(Code::Unknown, "etcdserver: mvcc: database space exceeded")
-        }
-        Failure::Compacted { .. } => {
-            ErrorKind::Refused.status(Code::Unknown, "etcdserver: mvcc: required revision has been compacted")
-        }
+        Failure::LeaseUnknown => ErrorKind::Refused.status(Code::Unknown, EtcdError::LeaseNotFound),
+        Failure::LeaseExists => ErrorKind::Refused.status(Code::Unknown, EtcdError::LeaseExists),
+        Failure::Exhausted(_) => ErrorKind::Refused.status(Code::Unknown, EtcdError::NoSpace),
+        Failure::Compacted { .. } => ErrorKind::Refused.status(Code::Unknown, EtcdError::Compacted),
         Failure::Denied(text) => match needed_login(&text) {
             Some(refusal) => denied(refusal),
             None => ErrorKind::Refused.status(Code::PermissionDenied, text),
@@ -102,14 +90,13 @@ pub fn denied(refusal: AuthRefusal) -> Status {
         | AuthRefusal::PermissionNotGranted => Code::FailedPrecondition,
     };
     let kind = if LOGIN_NEEDED.contains(&refusal) { ErrorKind::Unauthenticated } else { ErrorKind::Refused };
-    kind.status(code, format!("etcdserver: {}", refusal.text()))
+    kind.status(code, refusal.error())
 }
 
 /// Returns the refusal with this message if a new login can cure it. Clients recognize these by
 /// their status codes, so the codes must be the same in all services.
 pub fn needed_login(message: &str) -> Option<AuthRefusal> {
-    let text = message.strip_prefix("etcdserver: ")?;
-    LOGIN_NEEDED.into_iter().find(|refusal| refusal.text() == text)
+    LOGIN_NEEDED.into_iter().find(|refusal| EtcdError::parse(message) == Some(refusal.error()))
 }
 
 /// Formats a status as Go prints it. etcd gives the reasons of cancelled watches in this form.
@@ -120,69 +107,58 @@ pub fn to_go_string(status: &Status) -> String {
 
 /// Converts a refusal by the state machine to a status, with etcd's text where etcd has one.
 pub fn from_refusal(refusal: &Refusal) -> Status {
-    let (code, text) = match refusal {
-        Refusal::KeyNotProvided => (Code::InvalidArgument, "etcdserver: key is not provided"),
-        Refusal::KeyNotFound => (Code::InvalidArgument, "etcdserver: key not found"),
-        Refusal::ValueProvided => (Code::InvalidArgument, "etcdserver: value is provided"),
-        Refusal::LeaseProvided => (Code::InvalidArgument, "etcdserver: lease is provided"),
-        Refusal::TooManyOperations => {
-            (Code::InvalidArgument, "etcdserver: too many operations in txn request")
-        }
-        Refusal::DuplicateKey => (Code::InvalidArgument, "etcdserver: duplicate key given in txn request"),
-        Refusal::InvalidSortOption => (Code::InvalidArgument, "etcdserver: invalid sort option"),
-        Refusal::Compacted => (Code::OutOfRange, "etcdserver: mvcc: required revision has been compacted"),
-        Refusal::FutureRevision => {
-            (Code::OutOfRange, "etcdserver: mvcc: required revision is a future revision")
-        }
-        Refusal::LeaseNotFound => (Code::NotFound, "etcdserver: requested lease not found"),
-        Refusal::LeaseExists => (Code::FailedPrecondition, "etcdserver: lease already exists"),
-        Refusal::LeaseTtlTooLarge => (Code::OutOfRange, "etcdserver: too large lease TTL"),
-        Refusal::NoSpace => (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded"),
-        Refusal::Corrupt => (Code::DataLoss, "etcdserver: corrupt cluster"),
-        Refusal::MemberNotFound => (Code::NotFound, "etcdserver: member not found"),
+    let (code, error) = match refusal {
+        Refusal::KeyNotProvided => (Code::InvalidArgument, EtcdError::KeyNotProvided),
+        Refusal::KeyNotFound => (Code::InvalidArgument, EtcdError::KeyNotFound),
+        Refusal::ValueProvided => (Code::InvalidArgument, EtcdError::ValueProvided),
+        Refusal::LeaseProvided => (Code::InvalidArgument, EtcdError::LeaseProvided),
+        Refusal::TooManyOperations => (Code::InvalidArgument, EtcdError::TooManyOperations),
+        Refusal::DuplicateKey => (Code::InvalidArgument, EtcdError::DuplicateKey),
+        Refusal::InvalidSortOption => (Code::InvalidArgument, EtcdError::InvalidSortOption),
+        Refusal::Compacted => (Code::OutOfRange, EtcdError::Compacted),
+        Refusal::FutureRevision => (Code::OutOfRange, EtcdError::FutureRevision),
+        Refusal::LeaseNotFound => (Code::NotFound, EtcdError::LeaseNotFound),
+        Refusal::LeaseExists => (Code::FailedPrecondition, EtcdError::LeaseExists),
+        Refusal::LeaseTtlTooLarge => (Code::OutOfRange, EtcdError::LeaseTtlTooLarge),
+        Refusal::NoSpace => (Code::ResourceExhausted, EtcdError::NoSpace),
+        Refusal::Corrupt => (Code::DataLoss, EtcdError::Corrupt),
+        Refusal::MemberNotFound => (Code::NotFound, EtcdError::MemberNotFound),
         Refusal::GuardFailed => return reason::stale_guard(),
         Refusal::Auth(refusal) => return denied(*refusal),
-        Refusal::UnknownCommand => (
-            Code::FailedPrecondition,
-            "tenure: not all members are known to support this request; start and upgrade all of them, and remove \
-             --max-feature-level",
-        ),
+        Refusal::UnknownCommand => {
+            let text = "tenure: not all members are known to support this request; start and upgrade all of \
+                        them, and remove --max-feature-level";
+            return ErrorKind::Refused.status(Code::FailedPrecondition, text);
+        }
     };
-    ErrorKind::Refused.status(code, text)
+    ErrorKind::Refused.status(code, error)
 }
 
 fn from_membership_error(refused: Refused) -> Status {
-    let (code, text) = match refused {
-        Refused::IdExists => (Code::FailedPrecondition, "etcdserver: member ID already exist"),
-        Refused::PeerUrlsExist => (Code::FailedPrecondition, "etcdserver: Peer URLs already exists"),
-        Refused::NotFound => (Code::NotFound, "etcdserver: member not found"),
+    let (code, error) = match refused {
+        Refused::IdExists => (Code::FailedPrecondition, EtcdError::MemberExists),
+        Refused::PeerUrlsExist => (Code::FailedPrecondition, EtcdError::PeerUrlsExist),
+        Refused::NotFound => (Code::NotFound, EtcdError::MemberNotFound),
         // etcd intends `FailedPrecondition`, but its clients receive `Unknown`.
-        Refused::NotEnoughStarted => {
-            (Code::Unknown, "etcdserver: re-configuration failed due to not enough started members")
-        }
-        Refused::Unhealthy => (Code::Unavailable, "etcdserver: unhealthy cluster"),
-        Refused::TooManyLearners => {
-            (Code::FailedPrecondition, "etcdserver: too many learner members in cluster")
-        }
-        Refused::NotALearner => (Code::FailedPrecondition, "etcdserver: can only promote a learner member"),
-        Refused::LearnerNotReady => (
-            Code::FailedPrecondition,
-            "etcdserver: can only promote a learner member which is in sync with leader",
-        ),
-        Refused::BadPeerUrls => (Code::InvalidArgument, "etcdserver: given member URLs are invalid"),
+        Refused::NotEnoughStarted => (Code::Unknown, EtcdError::NotEnoughStarted),
+        Refused::Unhealthy => (Code::Unavailable, EtcdError::Unhealthy),
+        Refused::TooManyLearners => (Code::FailedPrecondition, EtcdError::TooManyLearners),
+        Refused::NotALearner => (Code::FailedPrecondition, EtcdError::NotALearner),
+        Refused::LearnerNotReady => (Code::FailedPrecondition, EtcdError::LearnerNotReady),
+        Refused::BadPeerUrls => (Code::InvalidArgument, EtcdError::BadPeerUrls),
     };
-    ErrorKind::Refused.status(code, text)
+    ErrorKind::Refused.status(code, error)
 }
 
 fn from_unavailable(unavailable: Unavailable) -> Status {
-    let interrupted = |text| ErrorKind::Interrupted.status(Code::Unavailable, text);
+    let interrupted = |error: EtcdError| ErrorKind::Interrupted.status(Code::Unavailable, error);
     match unavailable {
-        Unavailable::NoLeader => ErrorKind::NotServed.status(Code::Unavailable, "etcdserver: no leader"),
+        Unavailable::NoLeader => ErrorKind::NotServed.status(Code::Unavailable, EtcdError::NoLeader),
         // etcd intends `ResourceExhausted`, but its clients receive `Unknown`.
-        Unavailable::Busy => ErrorKind::Busy.status(Code::Unknown, "etcdserver: too many requests"),
-        Unavailable::LeaderChanged => interrupted("etcdserver: leader changed"),
-        Unavailable::TimedOut => interrupted("etcdserver: request timed out"),
-        Unavailable::CutOff => interrupted("etcdserver: request timed out, possibly due to connection lost"),
+        Unavailable::Busy => ErrorKind::Busy.status(Code::Unknown, EtcdError::TooManyRequests),
+        Unavailable::LeaderChanged => interrupted(EtcdError::LeaderChanged),
+        Unavailable::TimedOut => interrupted(EtcdError::TimedOut),
+        Unavailable::CutOff => interrupted(EtcdError::ConnectionLost),
         Unavailable::Stopped => stopped(),
     }
 }

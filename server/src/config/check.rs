@@ -183,7 +183,7 @@ fn parse_listen_flags(
 ) -> Result<Listen, Error> {
     if member.listen_client_urls.is_some() && clustering.advertise_client_urls.is_none() {
         let text = "--advertise-client-urls is required when --listen-client-urls is set explicitly";
-        return Err(Error::check(text.to_owned()));
+        return Err(Error::check(text.to_owned()).depending_on(&["advertise-client-urls"]));
     }
 
     let mut client = urls_or_default(member.listen_client_urls.clone(), default_listener(2379));
@@ -250,7 +250,8 @@ fn parse_raft_flags(
     clustering: &ClusteringFlags,
     request_bytes_max: u64,
 ) -> Result<Raft, Error> {
-    check_raft_timing(member.heartbeat_interval, member.election_timeout).map_err(Error::check)?;
+    check_raft_timing(member.heartbeat_interval, member.election_timeout)
+        .map_err(|text| Error::check(text).depending_on(&["heartbeat-interval", "election-timeout"]))?;
 
     // An oversized request limit is reported by `parse_limit_flags`.
     let segment_bytes_min = 2 * request_bytes_max.min(Limits::REQUEST_BYTES_LIMIT / 2);
@@ -258,7 +259,8 @@ fn parse_raft_flags(
         return Err(Error::check(format!(
             "--log-segment-bytes[{}] must be from {segment_bytes_min} (twice --max-request-bytes) to {}",
             member.log_segment_bytes, LOG_SEGMENT_BYTES_MAX
-        )));
+        ))
+        .depending_on(&["log-segment-bytes", "max-request-bytes"]));
     }
 
     Ok(Raft {
@@ -340,7 +342,7 @@ fn parse_limit_flags(flags: &LimitFlags, warnings: &mut Vec<String>) -> Result<L
     if let Some(bytes) = flags.request_budget_bytes.filter(|bytes| *bytes < budget_min) {
         return Err(Error::check(format!(
             "--request-budget-bytes[{bytes}] must be at least {budget_min}: four times --max-request-bytes, plus 10MiB"
-        )));
+        )).depending_on(&["max-request-bytes"]));
     }
 
     Ok(Limits {

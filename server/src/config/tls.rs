@@ -288,7 +288,8 @@ fn check_listeners(
     // On loopback, encryption without the verification of callers protects nothing.
     let is_harmless = tls.trust == Trust::Anyone && !urls.iter().map(ListenUrl::url).any(is_exposed_http);
     if !has_other_use && !is_harmless {
-        return Err(Error::check(format!("{text}; add one, or remove these flags")));
+        let error = Error::check(format!("{text}; add one, or remove these flags"));
+        return Err(error.depending_on(&[&format!("listen-{kind}-urls")]));
     }
     warnings.push(text);
     Ok(())

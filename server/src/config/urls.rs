@@ -41,13 +41,10 @@ impl ListenUrl {
 
     /// Parses a TCP listen URL, whose host must be an IP address or `localhost`.
     pub fn parse(text: &str) -> Result<ListenUrl, String> {
-        let url = Url::parse_peer(text).map_err(|reason| {
+        let url = Url::parse_peer(text).map_err(|error| match error {
             // etcd reports an empty host differently for listen URLs.
-            if reason.starts_with("unexpected empty host") {
-                format!("expected IP in URL for binding ({})", text.trim())
-            } else {
-                reason
-            }
+            urls::Error::EmptyHost(url) => format!("expected IP in URL for binding ({url})"),
+            error => error.to_string(),
         })?;
 
         // Like etcd, `localhost` is the only name that can be bound, and it means IPv4.
@@ -105,7 +102,10 @@ pub fn parse_advertised_urls(text: &str) -> Result<UrlList<Url>, String> {
     parse_list(text, Url::parse_advertised)
 }
 
-fn parse_list<U: Ord>(text: &str, parse: impl Fn(&str) -> Result<U, String>) -> Result<UrlList<U>, String> {
+fn parse_list<U: Ord, E: fmt::Display>(
+    text: &str,
+    parse: fn(&str) -> Result<U, E>,
+) -> Result<UrlList<U>, String> {
     urls::parse_list(text, parse).map(UrlList)
 }
 

@@ -21,11 +21,11 @@ use tenure_proto::tenure::v1::{
 };
 use tenure_recipes::Error;
 use tenure_recipes::registry::Registry;
+use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::header::{HeaderValue, WWW_AUTHENTICATE};
 use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{Response, StatusCode};
-use tonic::{Code, Status};
 
 use super::{call, text_response, typed_response};
 use crate::api::Api;
@@ -153,15 +153,6 @@ pub async fn authorize(api: &Arc<Api>, head: &Parts) -> Result<(), Status> {
         call::unary::<LookupResponse>(api, Rpc::RegistryLookup, head, &lookup).await?;
     }
     Ok(())
-}
-
-pub fn is_auth_failure(status: &Status) -> bool {
-    match status.code() {
-        Code::Unauthenticated | Code::PermissionDenied => true,
-        // etcd uses this code for missing credentials and for a wrong password.
-        Code::InvalidArgument => status.message().starts_with("etcdserver: "),
-        _ => false,
-    }
 }
 
 /// Builds a 401 response with a Basic challenge. Prometheus keeps its current targets on an error.

@@ -503,7 +503,7 @@ impl LocalStore {
                     .into(),
             ),
             Refusal::Corrupt => Failure::Forbidden("the members have different data (alarm CORRUPT)".into()),
-            Refusal::Auth(refusal) => Failure::Denied(format!("etcdserver: {}", refusal.text())),
+            Refusal::Auth(refusal) => Failure::Denied(refusal.error().into()),
             Refusal::UnknownCommand => Failure::Forbidden(
                 "a member does not support this command; upgrade it to the version of the other members"
                     .into(),
@@ -559,7 +559,7 @@ impl Changes for LocalWatch {
                     self.failure = Some(Failure::Compacted { at: compact_revision.0 });
                 }
                 Ok(Next::Denied { refusal, .. }) => {
-                    self.failure = Some(Failure::Denied(format!("etcdserver: {}", refusal.text())));
+                    self.failure = Some(Failure::Denied(refusal.error().into()));
                 }
                 // All earlier changes have been returned, because the stream is read only when none
                 // is left.

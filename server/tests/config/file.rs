@@ -370,6 +370,26 @@ fn config_check_accepts_flags() {
 }
 
 #[test]
+fn config_check_omits_errors_that_the_default_of_an_invalid_flag_causes() {
+    for (valid, invalid) in [
+        ("--listen-client-urls http://127.0.0.1:2379", "--advertise-client-urls"),
+        ("--heartbeat-interval 300", "--election-timeout"),
+        ("--election-timeout 100", "--heartbeat-interval"),
+        ("--log-segment-bytes 1MiB", "--max-request-bytes"),
+        ("--request-budget-bytes 11MiB", "--max-request-bytes"),
+        ("--cert-file c --key-file k --trusted-ca-file a", "--listen-client-urls"),
+        ("--peer-cert-file c --peer-key-file k --peer-trusted-ca-file a", "--listen-peer-urls"),
+    ] {
+        let with_default = check(&format!("config check {valid}"), "");
+        assert_eq!(with_default.exit_code, 1, "{with_default:?}");
+
+        let report = check(&format!("config check {valid} {invalid} x"), "");
+        let errors: Vec<_> = report.diagnostics.iter().filter(|line| line.starts_with("error: ")).collect();
+        assert!(matches!(errors[..], [only] if only.starts_with("error: invalid value")), "{report:?}");
+    }
+}
+
+#[test]
 fn config_check_reports_all_errors() {
     let file = "nme: a\nheartbeat-interval: x\nname: ''\nlogger: capnslog\nclient-transport-security: {auto-tls: c}\n\
                 auto-compaction-mode: never\nmax-txn-ops: 0\n";

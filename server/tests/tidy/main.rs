@@ -93,6 +93,33 @@ fn errors_for_clients_come_from_the_table_of_retry_hints() {
 }
 
 #[test]
+fn errors_are_not_recognised_by_their_text() {
+    const SUBJECTS: [&str; 5] = ["text", "message", "message()", "reason", "to_string()"];
+    const TESTS: [&str; 5] = [".contains(", ".starts_with(", ".ends_with(", ".strip_prefix(", " == "];
+    // The benchmarks read the logs of any server that they start.
+    const EXEMPT: [&str; 3] = ["proto/src/etcd_error.rs", "bench/src/cluster.rs", "server/sim/"];
+    let mut violations =
+        Violations::new("use `tenure_proto::EtcdError`, or decide by a type, reason or code");
+    let comparisons = SUBJECTS.map(|subject| TESTS.map(|test| format!("{subject}{test}\"")));
+
+    for file in sources().iter().filter(|file| file.is_product() && !file.is_in(&EXEMPT)) {
+        for (line, text) in numbered(&file.text).take_while(|(_, text)| !text.ends_with("mod tests {")) {
+            if text.contains("\"etcdserver: ") {
+                violations.add(&file.path, line, "spells out an error of etcd");
+            }
+            let literals = comparisons.iter().flatten().filter_map(|start| text.split_once(start));
+            for (literal, _) in literals.filter_map(|(_, rest)| rest.split_once('"')) {
+                if literal.trim().contains(' ') {
+                    violations.add(&file.path, line, &format!("compares a message with {literal:?}"));
+                }
+            }
+        }
+    }
+
+    violations.assert_none();
+}
+
+#[test]
 fn files_start_with_module_docs() {
     let mut violations =
         Violations::new("start the file with a `//!` comment on its purpose and its boundaries");

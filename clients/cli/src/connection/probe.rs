@@ -11,6 +11,7 @@ use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use tenure_grpc::health::health_client::HealthClient;
 use tenure_grpc::root_cause;
 use tenure_grpc::tenure_v1::members_client::MembersClient;
+use tenure_proto::EtcdError;
 use tenure_proto::etcdserverpb::StatusRequest;
 use tenure_proto::health::HealthCheckRequest;
 use tenure_proto::health::health_check_response::ServingStatus;
@@ -24,7 +25,6 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::failure::Obstacle;
 
-const LEARNER_REFUSAL: &str = "etcdserver: rpc not supported for learner";
 /// Minimum time for a lookup. The system's resolver tries its second name server only after 5 s.
 const LOOKUP_TIME_MIN: Duration = Duration::from_secs(7);
 
@@ -87,7 +87,7 @@ pub async fn probe(channel: Channel, limit: Duration) -> Probe {
 
         let is_learner = match MaintenanceClient::new(channel.clone()).status(StatusRequest {}).await {
             Ok(status) => status.get_ref().is_learner,
-            Err(_) => refusal(channel).await.as_deref() == Some(LEARNER_REFUSAL),
+            Err(_) => refusal(channel).await == Some(EtcdError::NotForLearner),
         };
         if is_learner { Probe::Learner } else { Probe::Responds }
     };
@@ -115,8 +115,8 @@ pub async fn waiting_reason(mut channel: Channel) -> Option<String> {
 /// Returns whether a member responds, but has no leader. This needs no login.
 pub async fn lacks_leader(channel: Channel) -> bool {
     let refusal = refusal(channel.clone()).await;
-    if refusal.as_deref() != Some(LEARNER_REFUSAL) {
-        return refusal.as_deref() == Some("etcdserver: no leader");
+    if refusal != Some(EtcdError::NotForLearner) {
+        return refusal == Some(EtcdError::NoLeader);
     }
 
     let health = HealthClient::new(channel).check(HealthCheckRequest::default()).await;
@@ -124,8 +124,8 @@ pub async fn lacks_leader(channel: Channel) -> bool {
 }
 
 /// Returns the error of a call that needs a voter with a leader, but no login.
-async fn refusal(channel: Channel) -> Option<String> {
+async fn refusal(channel: Channel) -> Option<EtcdError> {
     let mut request = Request::new(ProbeRequest {});
     request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
-    MembersClient::new(channel).probe(request).await.err().map(|status| status.message().to_owned())
+    EtcdError::parse(MembersClient::new(channel).probe(request).await.err()?.message())
 }

@@ -2,6 +2,7 @@
 
 use futures::stream;
 use tenure_grpc::etcdserverpb::lease_client::LeaseClient;
+use tenure_proto::EtcdError;
 use tenure_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
 };
@@ -56,7 +57,7 @@ impl Leases {
                 self.client.pool().look_for_split();
                 Ok(Some(response.ttl))
             }
-            Err(Error::Refused { text, .. }) if text.contains("lease already exists") => Ok(None),
+            Err(error) if error.etcd_error() == Some(EtcdError::LeaseExists) => Ok(None),
             Err(error) => Err(error),
         }
     }

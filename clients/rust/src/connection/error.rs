@@ -6,6 +6,7 @@ use std::iter::successors;
 
 use prost::Message;
 use tenure_grpc::root_cause;
+use tenure_proto::EtcdError;
 use tonic::{Code, ConnectError, Status};
 
 use super::hint::Hint;
@@ -76,6 +77,11 @@ impl Error {
         }
     }
 
+    /// Returns the error of etcd's API with which the server refused the call, if any.
+    pub fn etcd_error(&self) -> Option<EtcdError> {
+        if let Error::Refused { text, .. } = self { EtcdError::parse(text) } else { None }
+    }
+
     /// Returns whether the server does not know the requested lease, session or other object.
     pub fn is_not_found(&self) -> bool {
         matches!(self, Error::Refused { code: Code::NotFound, .. })
@@ -99,13 +105,9 @@ impl Error {
 
     /// Returns whether a login was refused or a permission is missing, which an operator can change.
     pub fn is_unauthorized(&self) -> bool {
-        // etcd's code for these is INVALID_ARGUMENT.
-        const LOGIN_ERRORS: [&str; 2] =
-            ["etcdserver: authentication failed", "etcdserver: user name is empty"];
-
-        let Error::Refused { code, text, .. } = self else { return false };
-        matches!(code, Code::PermissionDenied | Code::Unauthenticated)
-            || LOGIN_ERRORS.iter().any(|start| text.starts_with(start))
+        // etcd's code for a failed login is INVALID_ARGUMENT.
+        matches!(self, Error::Refused { code: Code::PermissionDenied | Code::Unauthenticated, .. })
+            || matches!(self.etcd_error(), Some(EtcdError::AuthFailed | EtcdError::UserEmpty))
     }
 
     pub(crate) fn is_denied(&self) -> bool {
@@ -265,7 +267,9 @@ fn refusal(status: &Status) -> Error {
     let reason = decode_info(status).reason;
     match status.code() {
         // The status does not include the compaction revision.
-        Code::OutOfRange if text.contains("has been compacted") => Error::Compacted { at: 0 },
+        Code::OutOfRange if reason == "COMPACTED" || text == EtcdError::Compacted.text() => {
+            Error::Compacted { at: 0 }
+        }
         Code::FailedPrecondition if reason == "STALE_TOKEN" => Error::Stale(text),
         Code::NotFound if reason == "SESSION_GONE" => Error::Lost(text),
         code => Error::Refused { code, reason, text },

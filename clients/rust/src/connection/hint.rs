@@ -1,6 +1,7 @@
 //! Reads a server's retry hints. For proxies, etcd and Tenure 0.2.0, which send none, derives them
 //! from the error. `clients/conformance/retries.json` specifies both for all libraries.
 
+use tenure_proto::EtcdError;
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderValue, Response, StatusCode};
 use tonic::{Code, Status};
@@ -8,15 +9,12 @@ use tonic::{Code, Status};
 pub(crate) const RETRY: &str = "tenure-retry";
 pub(crate) const EXECUTED: &str = "tenure-executed";
 
-/// Messages after which a new login helps.
-pub(crate) const LOGIN_NEEDED: [&str; 3] = [
-    "etcdserver: invalid auth token",
-    "etcdserver: user name is empty",
-    "etcdserver: revision of auth store is old",
-];
-/// Messages and reasons of requests that a member has not started.
-const NOT_STARTED: [&str; 3] =
-    ["etcdserver: no leader", "etcdserver: too many requests", "etcdserver: rpc not supported for learner"];
+/// Errors after which a new login helps.
+pub(crate) const LOGIN_NEEDED: [EtcdError; 3] =
+    [EtcdError::InvalidToken, EtcdError::UserEmpty, EtcdError::AuthRevisionOld];
+/// Errors and reasons of requests that a member has not started.
+const NOT_STARTED: [EtcdError; 3] =
+    [EtcdError::NoLeader, EtcdError::TooManyRequests, EtcdError::NotForLearner];
 const REASONS_NOT_STARTED: [&str; 4] = ["NO_LEADER", "OVERLOADED", "NO_QUORUM", "NOT_SERVING"];
 
 /// The next step after an error.
@@ -43,10 +41,11 @@ impl Hint {
     }
 
     fn fallback(status: &Status, reason: &str) -> Hint {
+        let is_among = |errors: &[EtcdError]| errors.iter().any(|error| error.text() == status.message());
         match status.code() {
             Code::Unauthenticated => Hint::Login,
-            _ if LOGIN_NEEDED.contains(&status.message()) => Hint::Login,
-            _ if NOT_STARTED.contains(&status.message()) || REASONS_NOT_STARTED.contains(&reason) => {
+            _ if is_among(&LOGIN_NEEDED) => Hint::Login,
+            _ if is_among(&NOT_STARTED) || REASONS_NOT_STARTED.contains(&reason) => {
                 Hint::Elsewhere { may_be_executed: false }
             }
             Code::Unavailable

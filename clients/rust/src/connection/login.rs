@@ -96,7 +96,7 @@ impl Login {
 
     /// Returns whether a stream's cancel `reason` is an auth error and the client has credentials.
     pub fn is_needed_after_reason(&self, reason: &str) -> bool {
-        let is_auth_error = LOGIN_NEEDED.iter().any(|text| reason.contains(text));
+        let is_auth_error = LOGIN_NEEDED.iter().any(|error| reason.contains(error.text()));
         is_auth_error && self.has_user()
     }
 }

@@ -5,6 +5,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use tenure_grpc::etcdserverpb::auth_server::Auth;
+use tenure_proto::EtcdError;
 use tenure_proto::etcdserverpb::*;
 use tenure_proto::internal::auth_change::Change;
 use tenure_proto::internal::command::Operation;
@@ -164,9 +165,11 @@ impl Auth for AuthService {
         // A member stores the key before it serves. A timeout makes the client retry the login.
         let key =
             self.authorizer.signing_key().ok_or_else(|| status::from_error(Unavailable::TimedOut.into()))?.0;
-        let token = self.credentials.tokens.issue(&content, &key).map_err(|SignError| {
-            ErrorKind::NotServed.status(Code::Unknown, "auth: token signing attempted with verify-only key")
-        })?;
+        let token = self
+            .credentials
+            .tokens
+            .issue(&content, &key)
+            .map_err(|SignError| ErrorKind::NotServed.status(Code::Unknown, EtcdError::VerifyOnlyKey))?;
         Ok(Response::new(AuthenticateResponse { header, token }))
     }
 

@@ -2,6 +2,7 @@
 
 use futures::stream;
 use tenure_grpc::v3electionpb::election_server::Election;
+use tenure_proto::EtcdError;
 use tenure_proto::v3electionpb::*;
 use tenure_recipes::etcd::election::{self, Observer};
 use tenure_recipes::etcd::line::{self, Waited};
@@ -85,7 +86,7 @@ impl Election for ElectionService {
         let (kv, revision) = election::leader(&store, &request.name).await.map_err(status::from_failure)?;
         claims::confirm(&store).await?;
 
-        let kv = kv.ok_or_else(|| ErrorKind::Refused.status(Code::Unknown, "election: no leader"))?;
+        let kv = kv.ok_or_else(|| ErrorKind::Refused.status(Code::Unknown, EtcdError::ElectionNoLeader))?;
         Ok(Response::new(LeaderResponse { header: Some(self.headers.at(Revision(revision))), kv: Some(kv) }))
     }
 
@@ -134,7 +135,7 @@ impl Election for ElectionService {
 }
 
 fn not_leader() -> Status {
-    ErrorKind::Refused.status(Code::Unknown, "election: not leader")
+    ErrorKind::Refused.status(Code::Unknown, EtcdError::ElectionNotLeader)
 }
 
 /// Checks that a request names a key that clients may write.
@@ -142,7 +143,7 @@ fn checked(leader: Option<LeaderKey>) -> Result<LeaderKey, Status> {
     let leader = leader
         .ok_or_else(|| ErrorKind::Refused.status(Code::Unknown, "\"leader\" field must be provided"))?;
     if leader.key.is_empty() {
-        return Err(ErrorKind::Refused.status(Code::Unknown, "etcdserver: key is not provided"));
+        return Err(ErrorKind::Refused.status(Code::Unknown, EtcdError::KeyNotProvided));
     }
     reserved::check(&leader.key)?;
     Ok(leader)

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use tenure_grpc::v3lockpb::lock_server::Lock;
+use tenure_proto::EtcdError;
 use tenure_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use tenure_recipes::etcd::{line, line::Waited, lock};
 use tenure_state::Revision;
@@ -45,7 +46,7 @@ impl Lock for LockService {
                 let header = Some(self.headers.at(Revision(revision)));
                 Ok(Response::new(LockResponse { header, key }))
             }
-            Waited::Gone => Err(ErrorKind::Refused.status(Code::Unknown, "mutex: session is expired")),
+            Waited::Gone => Err(ErrorKind::Refused.status(Code::Unknown, EtcdError::SessionExpired)),
         }
     }
 
@@ -53,7 +54,7 @@ impl Lock for LockService {
         let author = authentication::author(&request)?;
         let key = request.into_inner().key;
         if key.is_empty() {
-            return Err(ErrorKind::Refused.status(Code::Unknown, "etcdserver: key is not provided"));
+            return Err(ErrorKind::Refused.status(Code::Unknown, EtcdError::KeyNotProvided));
         }
         reserved::check(&key)?;
 

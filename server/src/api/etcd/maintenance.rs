@@ -9,6 +9,7 @@ use prost::Message;
 use tenure_data::ids::MemberId;
 use tenure_disk::store::{ReclaimError, Snapshot};
 use tenure_grpc::etcdserverpb::maintenance_server::Maintenance;
+use tenure_proto::EtcdError;
 use tenure_proto::etcdserverpb::alarm_request::AlarmAction;
 use tenure_proto::etcdserverpb::*;
 use tenure_proto::internal::command::Operation;
@@ -105,7 +106,7 @@ impl Maintenance for MaintenanceService {
         let alarms = machine.alarms().list(0, AlarmType::None);
         let mut errors: Vec<String> = alarms.iter().map(format_alarm).collect();
         if leadership.lost {
-            errors.push("etcdserver: no leader".into());
+            errors.push(EtcdError::NoLeader.into());
         }
         errors.extend(self.readiness.message());
 

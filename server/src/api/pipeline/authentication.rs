@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use tenure_proto::EtcdError;
 use tenure_proto::internal::{Author, Claims};
 use tenure_state::AuthRefusal;
 use tenure_state::auth::BY_CERTIFICATE;
@@ -254,15 +255,17 @@ fn caller_without_token(headers: &HeaderMap, connection: &ConnectionInfo) -> Cal
 
 /// Returns whether a call failed because its credentials are missing or wrong.
 pub fn lacks_credentials(status: &Status) -> bool {
-    let text = status.message();
-    match status.code() {
-        Code::Unauthenticated => true,
-        // etcd uses these codes for missing credentials and for a wrong password.
-        Code::InvalidArgument | Code::Unknown => {
-            text.ends_with("user name is empty") || text.contains(": authentication failed, ")
-        }
-        _ => false,
-    }
+    // etcd does not use `Unauthenticated` for missing credentials or for a wrong password.
+    status.code() == Code::Unauthenticated
+        || matches!(
+            EtcdError::parse(status.message()),
+            Some(EtcdError::UserEmpty | EtcdError::AuthFailed | EtcdError::NoPasswordUser)
+        )
+}
+
+/// Returns whether a call failed authentication or authorization.
+pub fn is_denial(status: &Status) -> bool {
+    status.code() == Code::PermissionDenied || lacks_credentials(status)
 }
 
 /// Parses HTTP's `Basic` scheme, which `curl --user` and Prometheus use.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
+use tenure_proto::EtcdError;
 use tenure_proto::etcdserverpb::RangeRequest;
 use tokio::sync::watch;
 use tonic::codegen::http::{HeaderMap, HeaderName};
@@ -92,15 +93,13 @@ fn check_member(
         // Patroni retries etcd's code at the same member until it loses its leader key.
         let code =
             if patroni::version(metadata).is_some() { Code::Unavailable } else { Code::FailedPrecondition };
-        return Err(ErrorKind::NotServed.status(code, "etcdserver: rpc not supported for learner"));
+        return Err(ErrorKind::NotServed.status(code, EtcdError::NotForLearner));
     }
 
     if let Some(version) = metadata.get(&API_VERSION)
         && std::str::from_utf8(version.as_bytes()).is_err()
     {
-        return Err(
-            ErrorKind::Refused.status(Code::InvalidArgument, "etcdserver: invalid client api version")
-        );
+        return Err(ErrorKind::Refused.status(Code::InvalidArgument, EtcdError::InvalidApiVersion));
     }
 
     if has_leader_flag(metadata) && headers.leadership().lost {
@@ -119,7 +118,7 @@ fn has_leader_flag(metadata: &HeaderMap) -> bool {
 }
 
 pub fn no_leader() -> Status {
-    ErrorKind::NotServed.status(Code::Unavailable, "etcdserver: no leader")
+    ErrorKind::NotServed.status(Code::Unavailable, EtcdError::NoLeader)
 }
 
 #[cfg(test)]

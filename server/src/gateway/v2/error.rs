@@ -100,8 +100,7 @@ impl From<Status> for Error {
             return error.clone();
         }
 
-        let is_denied = status.code() == Code::PermissionDenied || api::lacks_credentials(&status);
-        Error { kind: if is_denied { UNAUTHORIZED } else { INTERNAL }, index: 0, status }
+        Error { kind: if api::is_denial(&status) { UNAUTHORIZED } else { INTERNAL }, index: 0, status }
     }
 }
 

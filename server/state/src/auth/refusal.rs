@@ -1,5 +1,6 @@
-//! Reasons to refuse a request because of its caller, or a change of users and roles. Each displays
-//! as etcd's text without the prefix `etcdserver: `, which clients compare letter by letter.
+//! Reasons to refuse a request because of its caller, or a change of users and roles.
+
+use tenure_proto::EtcdError;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AuthRefusal {
@@ -20,28 +21,27 @@ pub enum AuthRefusal {
     RoleNotGranted,
     PermissionNotGiven,
     PermissionNotGranted,
-    /// etcd has no such error.
     NameTooLong,
 }
 
 impl AuthRefusal {
-    pub fn text(self) -> &'static str {
+    pub fn error(self) -> EtcdError {
         match self {
-            AuthRefusal::UserEmpty => "user name is empty",
-            AuthRefusal::InvalidToken => "invalid auth token",
-            AuthRefusal::PermissionDenied => "permission denied",
-            AuthRefusal::InvalidManagement => "invalid auth management",
-            AuthRefusal::RootUserMissing => "root user does not exist",
-            AuthRefusal::RootRoleMissing => "root user does not have root role",
-            AuthRefusal::UserExists => "user name already exists",
-            AuthRefusal::UserNotFound => "user name not found",
-            AuthRefusal::RoleEmpty => "role name is empty",
-            AuthRefusal::RoleExists => "role name already exists",
-            AuthRefusal::RoleNotFound => "role name not found",
-            AuthRefusal::RoleNotGranted => "role is not granted to the user",
-            AuthRefusal::PermissionNotGiven => "permission not given",
-            AuthRefusal::PermissionNotGranted => "permission is not granted to the role",
-            AuthRefusal::NameTooLong => "user or role name is longer than 65534 bytes",
+            AuthRefusal::UserEmpty => EtcdError::UserEmpty,
+            AuthRefusal::InvalidToken => EtcdError::InvalidToken,
+            AuthRefusal::PermissionDenied => EtcdError::PermissionDenied,
+            AuthRefusal::InvalidManagement => EtcdError::InvalidManagement,
+            AuthRefusal::RootUserMissing => EtcdError::RootUserMissing,
+            AuthRefusal::RootRoleMissing => EtcdError::RootRoleMissing,
+            AuthRefusal::UserExists => EtcdError::UserExists,
+            AuthRefusal::UserNotFound => EtcdError::UserNotFound,
+            AuthRefusal::RoleEmpty => EtcdError::RoleEmpty,
+            AuthRefusal::RoleExists => EtcdError::RoleExists,
+            AuthRefusal::RoleNotFound => EtcdError::RoleNotFound,
+            AuthRefusal::RoleNotGranted => EtcdError::RoleNotGranted,
+            AuthRefusal::PermissionNotGiven => EtcdError::PermissionNotGiven,
+            AuthRefusal::PermissionNotGranted => EtcdError::PermissionNotGranted,
+            AuthRefusal::NameTooLong => EtcdError::NameTooLong,
         }
     }
 }

@@ -528,5 +528,5 @@ fn name_that_the_store_cannot_hold_is_refused_when_applied() {
         assert_eq!(solo.machine().auth().revision(), revision);
         assert_eq!(change(&mut solo, "root", add(&longest)), Ok(()));
     }
-    assert!(AuthRefusal::NameTooLong.text().contains(&NAME_BYTES_MAX.to_string()));
+    assert!(AuthRefusal::NameTooLong.error().text().contains(&NAME_BYTES_MAX.to_string()));
 }

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::fmt;
 
+use tenure_proto::EtcdError;
 use tenure_proto::etcdserverpb::WatchCreateRequest;
 use tenure_proto::etcdserverpb::watch_create_request::FilterType;
 
@@ -91,15 +92,13 @@ pub enum CreateError {
 impl fmt::Display for CreateError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            CreateError::NegativeStart => {
-                f.write_str("etcdserver: mvcc: required revision has been compacted")
-            }
-            CreateError::EmptyRange => f.write_str("mvcc: watcher range is empty"),
-            CreateError::DuplicateId => f.write_str("mvcc: duplicate watch ID provided on the WatchStream"),
+            CreateError::NegativeStart => f.write_str(EtcdError::Compacted.text()),
+            CreateError::EmptyRange => f.write_str(EtcdError::EmptyWatchRange.text()),
+            CreateError::DuplicateId => f.write_str(EtcdError::DuplicateWatchId.text()),
             CreateError::TooMany { limit } => {
                 write!(f, "this member has reached its limit of {limit} watchers; use another member")
             }
-            CreateError::Denied(refusal) => f.write_str(refusal.text()),
+            CreateError::Denied(refusal) => f.write_str(refusal.error().text()),
         }
     }
 }

@@ -9,6 +9,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use tenure_client::{Client, Error};
 use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
+use tenure_proto::EtcdError;
 use tenure_proto::etcdserverpb::StatusRequest;
 use tonic::metadata::MetadataMap;
 
@@ -354,7 +355,7 @@ impl Health {
             }
             Ok(_) => match member_client.kv().get("health").count_only().await {
                 // As in etcdctl, a permission error shows that the member serves requests.
-                Err(Error::Refused { text, .. }) if text.ends_with("permission denied") => None,
+                Err(error) if error.etcd_error() == Some(EtcdError::PermissionDenied) => None,
                 result => result.err().map(|error| error.to_string()),
             },
         };

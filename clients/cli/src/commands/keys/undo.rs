@@ -16,6 +16,7 @@ use std::ffi::OsString;
 use clap::Args;
 use serde_json::{Value, json};
 use tenure_client::Error;
+use tenure_proto::EtcdError;
 
 use super::key_bytes;
 use crate::connection::Endpoints;
@@ -141,7 +142,7 @@ fn read_failure(revision: i64, error: Error) -> Failure {
             "cannot undo revision {revision}: the previous values have been compacted; restore a backup into \
              a temporary member and copy the keys with `tenure migrate --prefix PREFIX --once --keep-others`"
         )),
-        Error::Refused { text, .. } if text.contains("future revision") => Failure::failed(format!(
+        _ if error.etcd_error() == Some(EtcdError::FutureRevision) => Failure::failed(format!(
             "revision {revision} does not exist yet; `tenure get KEY --author` shows the revision of a key's \
              last change"
         )),

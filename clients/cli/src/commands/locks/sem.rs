@@ -1,6 +1,7 @@
 //! The subcommand `sem`, which runs a command while holding permits of a lock.
 
 use clap::Args;
+use tenure_recipes::Reason;
 
 use super::lock::AcquireArgs;
 use super::lock::once::OnceArgs;
@@ -13,6 +14,7 @@ environment variables and exit codes.
 Examples:
   tenure sem gpus --capacity 4 -- ./train.sh
   tenure sem gpus --capacity 4 --permits 2 --wait 1h -- ./train-large.sh";
+const CAPACITY_REMEDY: &str = "pass --capacity, or set it with `tenure policy lock NAME --capacity N`";
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
@@ -33,6 +35,15 @@ impl Sem {
     pub async fn run(self) -> Result<u8, Failure> {
         let permits = self.permits;
         let capacity = self.capacity;
-        self.args.run(&self.name, &OnceArgs::default(), |lock| lock.permits(permits, capacity)).await
+        let result =
+            self.args.run(&self.name, &OnceArgs::default(), |lock| lock.permits(permits, capacity)).await;
+
+        result.map_err(|failure| match failure.cause() {
+            Some(error) if capacity == 0 && error.reason() == Reason::CapacityMismatch.name() => {
+                let text = format!("{failure}; {CAPACITY_REMEDY}");
+                failure.with_message(text)
+            }
+            _ => failure,
+        })
     }
 }

@@ -2,10 +2,11 @@
 
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Value, json};
-use tenure_client::Users;
 use tenure_client::proto::authpb::Permission;
 use tenure_client::proto::authpb::permission::Type;
 use tenure_client::proto::etcdserverpb::*;
+use tenure_client::{Error, Users};
+use tenure_proto::EtcdError;
 
 use crate::commands::Query;
 use crate::connection::Endpoints;
@@ -150,7 +151,7 @@ pub fn parse_role_argument(text: &str) -> Result<(String, Option<KeyPermission>)
 pub async fn ensure_exists(users: &Users, role: &str) -> Result<(), Failure> {
     match users.add_role(AuthRoleAddRequest { name: role.to_owned() }).await {
         Ok(_) => Ok(()),
-        Err(error) if error.to_string().contains("role name already exists") => Ok(()),
+        Err(error) if error.etcd_error() == Some(EtcdError::RoleExists) => Ok(()),
         Err(error) => Err(error.into()),
     }
 }
@@ -165,7 +166,7 @@ impl Role {
     pub async fn run(self) -> Result<(), Failure> {
         let is_root = self.existing_role() == Some("root");
         self.execute().await.map_err(|failure| {
-            if !is_root || !failure.to_string().ends_with("role name not found") {
+            if !is_root || failure.cause().and_then(Error::etcd_error) != Some(EtcdError::RoleNotFound) {
                 return failure;
             }
             let text = format!("{failure}; the role root is built in and always has all permissions");

@@ -15,7 +15,7 @@ use tonic::{Code, Status};
 
 use super::Audit;
 use super::request::{Recording, Rendered};
-use crate::api::pipeline::authentication::lacks_credentials;
+use crate::api::pipeline::authentication::is_denial;
 use crate::config::AuditedCalls;
 use crate::methods::{Audit as Class, Method, Rpc};
 use crate::process::logging::AuditLog;
@@ -41,11 +41,6 @@ struct State {
     claimed_user: Option<String>,
     request: Recording,
     concerns_other_user: bool,
-}
-
-/// Returns whether a call failed authentication or authorization.
-fn is_denial(status: &Status) -> bool {
-    status.code() == Code::PermissionDenied || lacks_credentials(status)
 }
 
 /// Logs a change of users that a member makes at its start because of `flag`. `method` is the

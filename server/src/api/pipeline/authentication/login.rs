@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tenure_proto::EtcdError;
 use tenure_proto::internal::Author;
 use tonic::{Code, Status};
 
@@ -45,20 +46,14 @@ impl Credentials {
     ) -> Result<Token, Status> {
         let LoginState { password_hash, no_password, auth_revision, index } = self.read_login_state(&name)?;
         if no_password {
-            return Err(ErrorKind::Refused.status(
-                Code::Unknown,
-                "auth: authentication failed, password was given for no password user",
-            ));
+            return Err(ErrorKind::Refused.status(Code::Unknown, EtcdError::NoPasswordUser));
         }
 
         let address = address.map(|address| address.ip());
         let is_correct =
             self.passwords.verify(&name, password, password_hash, address).await.map_err(password_status)?;
         if !is_correct {
-            return Err(ErrorKind::Refused.status(
-                Code::InvalidArgument,
-                "etcdserver: authentication failed, invalid user ID or password",
-            ));
+            return Err(ErrorKind::Refused.status(Code::InvalidArgument, EtcdError::AuthFailed));
         }
 
         Ok(Token { author: Author { user: name, auth_revision }, index })
@@ -69,8 +64,7 @@ impl Credentials {
         let (machine, index) = self.view.machine_with_index();
         let auth = machine.auth();
         if !auth.is_enabled() {
-            let text = "etcdserver: authentication is not enabled";
-            return Err(ErrorKind::Refused.status(Code::FailedPrecondition, text));
+            return Err(ErrorKind::Refused.status(Code::FailedPrecondition, EtcdError::AuthNotEnabled));
         }
 
         let user = auth.user(name);

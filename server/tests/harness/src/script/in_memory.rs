@@ -130,7 +130,7 @@ fn error_text(refusal: Refusal) -> String {
         Refusal::NoSpace => "mvcc: database space exceeded",
         Refusal::Corrupt => "corrupt cluster",
         Refusal::MemberNotFound => "member not found",
-        Refusal::Auth(refusal) => refusal.text(),
+        Refusal::Auth(refusal) => refusal.error().text().trim_prefix("etcdserver: "),
         // etcd has no equivalent.
         Refusal::GuardFailed | Refusal::UnknownCommand => {
             return format!("{refusal:?}");

@@ -47,9 +47,8 @@ impl CopyError {
 /// Returns whether the target lacks a call, or the feature level for it. The other failed
 /// preconditions of these calls either have a reason or are etcd's.
 fn is_unsupported(error: &Error) -> bool {
-    let Error::Refused { code, reason, text } = error else { return false };
-    let lacks_level =
-        *code == Code::FailedPrecondition && reason.is_empty() && !text.starts_with("etcdserver: ");
+    let Error::Refused { code, reason, .. } = error else { return false };
+    let lacks_level = *code == Code::FailedPrecondition && reason.is_empty() && error.etcd_error().is_none();
     *code == Code::Unimplemented || lacks_level
 }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use tenure_client::proto::mvccpb::KeyValue;
 use tenure_client::{Client, Error, end_of_prefix};
+use tenure_proto::EtcdError;
 use tenure_proto::range::key_after;
 
 use super::etcd_file::EtcdFile;
@@ -58,7 +59,7 @@ impl Source {
     pub async fn check_access(&self) -> Result<(), Failure> {
         let Source::Live(client) = self else { return Ok(()) };
         match latest_revision(client).await {
-            Err(Error::Refused { text, .. }) if text.ends_with("user name is empty") => Err(Failure::failed(
+            Err(error) if error.etcd_error() == Some(EtcdError::UserEmpty) => Err(Failure::failed(
                 "the source requires authentication: pass --from-user NAME, or --from-cert and --from-key",
             )),
             Err(error @ (Error::Unavailable(_) | Error::Untrusted(_) | Error::Unknown(_))) => {

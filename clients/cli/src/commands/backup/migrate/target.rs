@@ -8,6 +8,7 @@ use prost::bytes::Bytes;
 use tenure_client::proto::etcdserverpb::RequestOp;
 use tenure_client::proto::mvccpb::KeyValue;
 use tenure_client::{Client, Error};
+use tenure_proto::EtcdError;
 
 use super::retry::with_retries;
 use crate::failure::Failure;
@@ -96,7 +97,9 @@ impl Writer {
             match self.send(&batch).await {
                 Ok(()) => return Ok(()),
                 // The target's --max-txn-ops is below the default, so later batches must be smaller.
-                Err(error) if is_too_many_operations(&error) => self.batch_max = batch.len() / 2,
+                Err(error) if error.etcd_error() == Some(EtcdError::TooManyOperations) => {
+                    self.batch_max = batch.len() / 2
+                }
                 Err(_) => {}
             }
         }
@@ -147,23 +150,15 @@ impl Writer {
     }
 }
 
-fn is_too_many_operations(error: &Error) -> bool {
-    matches!(error, Error::Refused { text, .. } if text.contains("too many operations"))
-}
-
 fn write_failure(change: &Change, error: Error) -> Failure {
     let (key, bytes) = match change {
         Change::Put { key, value, .. } => (key, value.len()),
         Change::Delete(key) => (key, 0),
     };
 
-    let hint = match &error {
-        Error::Refused { text, .. } if text.contains("request is too large") => {
-            "; start the target with a larger --max-request-bytes"
-        }
-        Error::Refused { text, .. } if text.contains("database space exceeded") => {
-            "; start the target with a larger --quota-backend-bytes"
-        }
+    let hint = match error.etcd_error() {
+        Some(EtcdError::RequestTooLarge) => "; start the target with a larger --max-request-bytes",
+        Some(EtcdError::NoSpace) => "; start the target with a larger --quota-backend-bytes",
         _ => "",
     };
 

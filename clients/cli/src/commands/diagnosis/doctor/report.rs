@@ -84,7 +84,7 @@ impl Report {
         let Ok(status_result) = status else { return Err(no_response()) };
         let status = status_result.map_err(|error| match error.code() {
             Code::Unavailable | Code::Unknown | Code::Cancelled => no_response(),
-            _ if error.message().ends_with("user name is empty") => {
+            _ if error.message() == tenure_proto::EtcdError::UserEmpty.text() => {
                 Failure::failed("authentication is required: pass --user, or --cert and --key")
             }
             _ => Failure::of_call(&error, format!("{address}: {}", error.message())),

@@ -11,6 +11,7 @@ use tenure_client::proto::etcdserverpb::response_op::Response;
 use tenure_client::proto::mvccpb::KeyValue;
 use tenure_client::proto::tenure::v1::LastChangesRequest;
 use tenure_client::{Client, Error, Kv};
+use tenure_proto::EtcdError;
 use tenure_proto::range::key_after;
 use tonic::Code;
 
@@ -83,11 +84,9 @@ pub async fn read(client: &Client, scope: &Scope, revision: i64) -> Result<Vec<S
 
 /// Returns whether a smaller request could succeed.
 pub fn exceeds_limit(error: &Error) -> bool {
-    let Error::Refused { code, text, .. } = error else { return false };
-    match code {
-        // A full database has the same code, but a smaller request does not help there.
-        Code::ResourceExhausted => !text.contains("database space exceeded"),
-        _ => text.contains("too many operations") || text.contains("too large"),
+    match error.etcd_error() {
+        Some(known) => matches!(known, EtcdError::TooManyOperations | EtcdError::RequestTooLarge),
+        None => matches!(error, Error::Refused { code: Code::ResourceExhausted, .. }),
     }
 }
 
