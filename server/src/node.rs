@@ -259,8 +259,8 @@ impl Node {
         // Build the handles that the API uses.
         let remote = RemoteReadIndex::new(peers.clone());
         let read_index = ReadIndex::new(consensus.clone(), remote, clock.clone(), timeout, settings.election);
-        let gate = level::Gate { view: view.clone(), read_index: read_index.clone() };
-        let writer = Writer::new(consensus.clone(), pending.clone(), limits, gate);
+        let level_check = level::LevelCheck { view: view.clone(), read_index: read_index.clone() };
+        let writer = Writer::new(consensus.clone(), pending.clone(), limits, level_check);
         let leases = Leases::new(leases::Parts {
             view: view.clone(),
             writer: writer.clone(),

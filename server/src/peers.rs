@@ -36,7 +36,7 @@ pub use port::Port;
 pub use secret::CANDIDATES_MAX as SECRETS_MAX;
 use secret::Secret;
 pub use silence::Accepted;
-use standing::LaneState;
+use standing::ConnectionState;
 
 /// The caller's election timeout in milliseconds.
 const TIMEOUT: &str = "tenure-timeout";
@@ -59,7 +59,7 @@ const WINDOW: u32 = 1 << 20;
 /// Purpose of a connection. Each purpose has its own connection, so that a long snapshot or a
 /// blocked stream of entries does not delay heartbeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Lane {
+pub enum Purpose {
     /// The stream of entries.
     Entries,
     /// Heartbeats and elections.
@@ -71,8 +71,9 @@ pub enum Lane {
     Bulk,
 }
 
-impl Lane {
-    const ALL: [Lane; 5] = [Lane::Control, Lane::Entries, Lane::Forwarding, Lane::Bulk, Lane::Snapshot];
+impl Purpose {
+    const ALL: [Purpose; 5] =
+        [Purpose::Control, Purpose::Entries, Purpose::Forwarding, Purpose::Bulk, Purpose::Snapshot];
 
     /// Returns the number of election timeouts after which a caller gives up a silent connection.
     fn silent_timeouts_max(self) -> u32 {
@@ -83,10 +84,10 @@ impl Lane {
     /// the data in flight, and a timeout restarts the transfer.
     fn ping_timeouts(self) -> u32 {
         match self {
-            Lane::Snapshot => 15,
+            Purpose::Snapshot => 15,
             // More would delay writes after a partition, while TCP backs off.
-            Lane::Entries => 3,
-            Lane::Control | Lane::Forwarding | Lane::Bulk => 1,
+            Purpose::Entries => 3,
+            Purpose::Control | Purpose::Forwarding | Purpose::Bulk => 1,
         }
     }
 }
@@ -127,7 +128,7 @@ struct PeerTable {
 #[derive(Debug, Default)]
 struct Entry {
     peer_urls: Vec<String>,
-    lanes: BTreeMap<Lane, (Channel, Arc<LaneState>)>,
+    connections: BTreeMap<Purpose, (Channel, Arc<ConnectionState>)>,
     connection_error: Option<String>,
     /// Notified when the URLs change.
     moved: watch::Sender<()>,
@@ -204,7 +205,7 @@ impl Peers {
         let entry = entries.entry(member).or_default();
         if entry.peer_urls != peer_urls {
             entry.peer_urls = peer_urls.to_vec();
-            entry.lanes.clear();
+            entry.connections.clear();
             entry.moved.send_replace(());
             self.table.missing.notify_one();
         }
@@ -298,22 +299,22 @@ impl Peers {
 
     /// Returns the connection to a member, which a call opens unless `standing.rs` already has. Returns
     /// `None` if the member's address is not known.
-    pub fn channel(&self, member: u64, lane: Lane) -> Option<Channel> {
-        self.lane(member, lane).map(|(channel, _)| channel)
+    pub fn channel(&self, member: u64, purpose: Purpose) -> Option<Channel> {
+        self.connection(member, purpose).map(|(channel, _)| channel)
     }
 
-    fn lane(&self, member: u64, lane: Lane) -> Option<(Channel, Arc<LaneState>)> {
+    fn connection(&self, member: u64, purpose: Purpose) -> Option<(Channel, Arc<ConnectionState>)> {
         let mut entries = self.table.entries.lock();
-        let Entry { peer_urls, lanes, .. } = entries.get_mut(&member)?;
+        let Entry { peer_urls, connections, .. } = entries.get_mut(&member)?;
 
         let create = || {
             let PeerTable { net, timeout, missing, .. } = &*self.table;
-            let state = Arc::new(LaneState::new(missing.clone()));
+            let state = Arc::new(ConnectionState::new(missing.clone()));
             let urls = Arc::new(peer_urls.clone());
             let member = Some((self.traffic_with(member), state.clone()));
-            (Dialer { net: net.clone(), urls, timeout: *timeout, member }.into_channel(lane), state)
+            (Dialer { net: net.clone(), urls, timeout: *timeout, member }.into_channel(purpose), state)
         };
-        Some(lanes.entry(lane).or_insert_with(create).clone())
+        Some(connections.entry(purpose).or_insert_with(create).clone())
     }
 
     /// Returns true if all of a member's peer URLs refuse connections, which means that the
@@ -441,7 +442,7 @@ fn encode_id(id: u64) -> MetadataValue<Ascii> {
 
 /// Creates a lazy channel to `peer_urls`, for use before the cluster's members are known.
 pub fn connect_to_urls(net: Arc<dyn Net>, peer_urls: &[String], timeout: Duration) -> Channel {
-    Dialer { net, urls: Arc::new(peer_urls.to_vec()), timeout, member: None }.into_channel(Lane::Control)
+    Dialer { net, urls: Arc::new(peer_urls.to_vec()), timeout, member: None }.into_channel(Purpose::Control)
 }
 
 #[cfg(test)]
@@ -504,14 +505,14 @@ mod tests {
     #[test]
     fn only_known_members_can_be_called() {
         let peers = peers(0xc, 1);
-        assert!(peers.channel(2, Lane::Control).is_none());
+        assert!(peers.channel(2, Purpose::Control).is_none());
 
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let _guard = runtime.expect("a runtime starts").enter();
         peers.set_addresses(2, &["http://127.0.0.1:1".to_owned()]);
-        assert!(peers.channel(2, Lane::Control).is_some());
+        assert!(peers.channel(2, Purpose::Control).is_some());
 
         peers.retain(|member| member != 2);
-        assert!(peers.channel(2, Lane::Control).is_none());
+        assert!(peers.channel(2, Purpose::Control).is_none());
     }
 }

@@ -23,7 +23,7 @@ use super::results::CheckResults;
 use super::schedule::{Check, Next, Schedule};
 use super::service::{Checker, TARGETS_MAX};
 use crate::node::LocalStore;
-use crate::peers::{Lane, Peers};
+use crate::peers::{Peers, Purpose};
 use crate::raft::{Leadership, View};
 use crate::runtime::clock::Clock;
 use crate::runtime::offload;
@@ -150,7 +150,7 @@ impl Leader {
         let longest_ms = targets.iter().filter_map(|target| target.check.as_ref()).map(timeout_ms).max();
         let timeout = RESPONSE_TIMEOUT + 2 * Duration::from_millis(longest_ms.unwrap_or_default());
 
-        let mut client = HealthChecksClient::new(self.peers.channel(member, Lane::Forwarding)?);
+        let mut client = HealthChecksClient::new(self.peers.channel(member, Purpose::Forwarding)?);
         let call = client.run(self.peers.request_to(member, CheckRequest { targets }));
         let result = tokio::time::timeout(timeout, call).await.ok()?;
         Some(result.ok()?.into_inner().results)

@@ -9,7 +9,7 @@ use tenure_recipes::{Cause, Failure};
 use tokio::sync::watch;
 
 use super::schedule::Schedule;
-use crate::peers::{Lane, Peers};
+use crate::peers::{Peers, Purpose};
 use crate::raft::Leadership;
 use crate::runtime::bulk;
 use crate::runtime::clock::Clock;
@@ -43,7 +43,7 @@ impl CheckResults {
         let no_leader = || Failure::Unavailable(Cause::NoLeader.into());
         let leader =
             leadership.leader.filter(|leader| *leader != self.peers.local_id().0).ok_or_else(no_leader)?;
-        let channel = self.peers.channel(leader, Lane::Forwarding).ok_or_else(no_leader)?;
+        let channel = self.peers.channel(leader, Purpose::Forwarding).ok_or_else(no_leader)?;
 
         let mut client = HealthChecksClient::new(channel).max_decoding_message_size(usize::MAX);
         match client.latest(self.peers.request_to(leader, request)).await {

@@ -34,7 +34,7 @@ use sum::{Outcome, Window};
 
 use super::leases::command;
 use super::writer::Writer;
-use crate::peers::{Lane, Peers};
+use crate::peers::{Peers, Purpose};
 use crate::raft::{Consensus, View};
 
 /// A new leader's first check starts after this fraction of the interval, so that a difference
@@ -265,7 +265,7 @@ impl CorruptionCheck {
     /// `None` if the member does not respond, or its response is invalid. Returns `Behind` if it
     /// still lags after the last attempt.
     async fn request_checksum(&self, member: u64, window: Window) -> Option<Outcome> {
-        let mut client = AuditClient::new(self.peers.channel(member, Lane::Forwarding)?);
+        let mut client = AuditClient::new(self.peers.channel(member, Purpose::Forwarding)?);
         for _ in 0..ATTEMPTS_MAX {
             let call = client.sum_history(self.peers.request_to(member, window.to_request()));
             match tokio::time::timeout(RESPONSE_TIMEOUT, call).await {

@@ -21,7 +21,7 @@ use tonic::{Code, Request, Response, Status};
 
 use super::leases::command;
 use super::{Error, ReadIndex, Writer};
-use crate::peers::{Lane, Peers};
+use crate::peers::{Peers, Purpose};
 use crate::raft::{Consensus, View};
 
 /// The delay between two rounds of requests doubles from the first value to the second.
@@ -117,12 +117,12 @@ impl Levels {
 }
 
 /// The writer's check of commands against the cluster's level.
-pub struct Gate {
+pub struct LevelCheck {
     pub view: Arc<View>,
     pub read_index: ReadIndex,
 }
 
-impl Gate {
+impl LevelCheck {
     /// Fails if the cluster is below the `required` level. The level never falls, so a success
     /// still holds when the command is applied.
     pub async fn check(&self, required: u32) -> Result<(), Error> {
@@ -268,7 +268,7 @@ fn common_level(reported: &[Reported], voters: &[u64]) -> Option<u32> {
 
 /// Fetches the levels of another member. Returns `None` if it does not respond.
 pub async fn fetch_support(peers: &Peers, member: u64) -> Option<Support> {
-    let mut client = FeatureLevelClient::new(peers.channel(member, Lane::Forwarding)?);
+    let mut client = FeatureLevelClient::new(peers.channel(member, Purpose::Forwarding)?);
     let call = client.known_level(peers.request_to(member, KnownLevelRequest {}));
 
     match tokio::time::timeout(peers.response_timeout(), call).await.ok()? {

@@ -24,7 +24,7 @@ use tokio::sync::watch;
 
 use super::error::Error;
 use super::level;
-use crate::peers::{Lane, Peers};
+use crate::peers::{Peers, Purpose};
 use crate::raft::{ChangeError, Consensus, Follower, Leadership, Unavailable, View};
 use crate::runtime::clock::Clock;
 pub use probe::Probed;
@@ -349,7 +349,7 @@ impl Members {
         leadership: &mut watch::Receiver<Leadership>,
     ) -> Result<ChangeResult, Error> {
         let peers = &self.membership.peers;
-        let channel = peers.channel(leader, Lane::Forwarding).ok_or(Unavailable::NoLeader)?;
+        let channel = peers.channel(leader, Purpose::Forwarding).ok_or(Unavailable::NoLeader)?;
         let mut client = ReconfigurationClient::new(channel);
 
         let response = tokio::select! {

@@ -2,7 +2,7 @@
 //! applied: directly if this member leads, otherwise through the leader. If a write fails after it
 //! was proposed, its outcome is unknown. It must never be reported as "not applied".
 //!
-//! Every command passes the [`Gate`] here, so none above the cluster's feature level is proposed.
+//! Every command passes the [`LevelCheck`] here, so none above the cluster's feature level is proposed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 
 use super::error::Error;
 use super::forwarding::PendingProposals;
-use super::level::Gate;
+use super::level::LevelCheck;
 use super::proposal_limit::{Admitted, Class, ProposalLimit};
 use crate::raft::{Consensus, Deferred, Leadership, Reply, Reservation, Unavailable};
 
@@ -55,7 +55,7 @@ pub struct Writer {
     leadership: watch::Receiver<Leadership>,
     pending: Arc<PendingProposals>,
     limits: Limits,
-    gate: Arc<Gate>,
+    level_check: Arc<LevelCheck>,
     proposal_limit: Arc<ProposalLimit>,
     failures: Arc<AtomicU64>,
 }
@@ -65,7 +65,7 @@ impl Writer {
         consensus: Consensus,
         pending: Arc<PendingProposals>,
         limits: Limits,
-        gate: Gate,
+        level_check: LevelCheck,
     ) -> Writer {
         let leadership = consensus.leadership();
         let proposal_limit = Arc::new(ProposalLimit::new(limits.in_flight_max, limits.in_flight_bytes_max));
@@ -74,7 +74,7 @@ impl Writer {
             leadership,
             pending,
             limits,
-            gate: Arc::new(gate),
+            level_check: Arc::new(level_check),
             proposal_limit,
             failures: Arc::default(),
         }
@@ -89,7 +89,7 @@ impl Writer {
 
         async move {
             let (proposal, admitted) = prepared?;
-            self.gate.check(required).await?;
+            self.level_check.check(required).await?;
             if !admitted.is_large() {
                 return self.propose(proposal, admitted).await;
             }
@@ -118,7 +118,7 @@ impl Writer {
             return self.write(command).await;
         }
 
-        self.gate.check(level::required(&command)).await?;
+        self.level_check.check(level::required(&command)).await?;
         let (proposal, admitted) = self.prepare(command)?;
         let outcome = self.pending.add_deferrable(proposal, Box::new(admitted));
         self.finish(outcome.await.unwrap_or(Err(Unavailable::Stopped)))
@@ -144,7 +144,7 @@ impl Writer {
     /// Writes an internal command, bypassing the size and in-flight limits. Internal commands are
     /// few, and must succeed even when clients overload the cluster.
     pub async fn write_internal(&self, command: Command) -> Result<Written, Error> {
-        self.gate.check(level::required(&command)).await?;
+        self.level_check.check(level::required(&command)).await?;
         let proposal = Proposal::encode(command, ProposalTrailer::ID_BYTES);
         let admitted = self.proposal_limit.reserve_unchecked(proposal.len());
         self.propose(proposal, admitted).await
@@ -152,7 +152,7 @@ impl Writer {
 
     /// Writes an internal command as the leader. Unlike other writes, it is never forwarded.
     pub async fn write_as_leader(&self, command: Command) -> Result<Written, Error> {
-        self.gate.check(level::required(&command)).await?;
+        self.level_check.check(level::required(&command)).await?;
         let trailer_bytes = 0;
         let proposal = Proposal::encode(command, trailer_bytes);
         let admitted = self.proposal_limit.reserve_unchecked(proposal.len());
@@ -163,7 +163,7 @@ impl Writer {
     /// Proposes a command as the leader, and returns the entry's position as soon as it is
     /// committed, without waiting for apply. The command is never forwarded.
     pub async fn commit_as_leader(&self, command: Command) -> Result<Position, Error> {
-        self.gate.check(level::required(&command)).await?;
+        self.level_check.check(level::required(&command)).await?;
         let trailer_bytes = 0;
         let proposal = Proposal::encode(command, trailer_bytes);
         Ok(self.consensus.commit(Proposal(proposal.into())).await?)

@@ -1,4 +1,4 @@
-//! Opens the connections of one lane to one member, and reports when they close.
+//! Opens the connections for one purpose to one member, and reports when they close.
 
 use std::io;
 use std::pin::Pin;
@@ -14,8 +14,8 @@ use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint};
 
-use super::standing::LaneState;
-use super::{ENTRIES_WINDOW, Lane, WINDOW};
+use super::standing::ConnectionState;
+use super::{ENTRIES_WINDOW, Purpose, WINDOW};
 use crate::transport::net::{Net, PeerStream};
 use crate::transport::traffic::{ConnectionTraffic, Counted, Traffic};
 
@@ -27,20 +27,20 @@ pub struct Dialer {
     /// One election timeout.
     pub timeout: Duration,
     /// `None` for an unknown member, whose traffic is not counted.
-    pub member: Option<(Arc<Traffic>, Arc<LaneState>)>,
+    pub member: Option<(Arc<Traffic>, Arc<ConnectionState>)>,
 }
 
 type Connection = TokioIo<CoalescedWrites<Counted<Box<dyn PeerStream>>>>;
 
 impl Dialer {
     /// Returns a channel that connects at its first use, and again after a failure.
-    pub fn into_channel(self, lane: Lane) -> Channel {
-        let window = if lane == Lane::Entries { ENTRIES_WINDOW } else { WINDOW };
+    pub fn into_channel(self, purpose: Purpose) -> Channel {
+        let window = if purpose == Purpose::Entries { ENTRIES_WINDOW } else { WINDOW };
 
         // The URI only sets the requests' authority. The dialer knows the addresses.
         Endpoint::from_static("http://peer.tenure")
             .http2_keep_alive_interval(self.timeout)
-            .keep_alive_timeout(self.timeout * lane.ping_timeouts())
+            .keep_alive_timeout(self.timeout * purpose.ping_timeouts())
             .keep_alive_while_idle(true)
             .initial_connection_window_size(window)
             .initial_stream_window_size(window)

@@ -19,7 +19,7 @@ use tower_layer::Layer;
 
 use super::secret::Guarded;
 use super::silence::SilenceLimit;
-use super::{CLUSTER, ENTRIES_WINDOW, Lane, Peers, cluster_mismatch, parse_id};
+use super::{CLUSTER, ENTRIES_WINDOW, Peers, Purpose, cluster_mismatch, parse_id};
 use crate::runtime::clock::Clock;
 use crate::transport::net::PeerListener;
 use crate::transport::traffic::{ConnectionTraffic, Counted};
@@ -103,7 +103,7 @@ impl Port {
             });
 
         // These pings find only a caller that has died while this member keeps sending to it.
-        let ping_limit = timeout * Lane::Snapshot.silent_timeouts_max();
+        let ping_limit = timeout * Purpose::Snapshot.silent_timeouts_max();
         let limits = HttpLimits {
             http1: false,
             connection_window: ENTRIES_WINDOW,

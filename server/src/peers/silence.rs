@@ -15,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::transport::server::Connected;
 
-use super::Lane;
+use super::Purpose;
 use crate::transport::traffic::ConnectionTraffic;
 
 /// Above the longest election timeout that a member accepts.
@@ -32,9 +32,9 @@ pub struct Accepted {
 }
 
 impl Accepted {
-    /// Keeps the connection for as long as the caller waits on a connection of `lane`.
-    pub fn set_lane(&self, lane: Lane) {
-        self.silent_timeouts_max.store(lane.silent_timeouts_max(), Ordering::Relaxed);
+    /// Keeps the connection for as long as the caller waits on a connection for `purpose`.
+    pub fn set_purpose(&self, purpose: Purpose) {
+        self.silent_timeouts_max.store(purpose.silent_timeouts_max(), Ordering::Relaxed);
     }
 
     /// Allows for the caller's election timeout, if that is the longer one.
@@ -54,7 +54,7 @@ pub struct SilenceLimit<S> {
 
 impl<S: Connected<ConnectInfo = Arc<ConnectionTraffic>>> SilenceLimit<S> {
     pub fn new(connection: S, election_timeout: Duration) -> SilenceLimit<S> {
-        let silent_timeouts_max = Arc::new(AtomicU32::new(Lane::Control.silent_timeouts_max()));
+        let silent_timeouts_max = Arc::new(AtomicU32::new(Purpose::Control.silent_timeouts_max()));
         let timeout_ms = Arc::new(AtomicU64::new(election_timeout.as_millis() as u64));
         SilenceLimit {
             accepted: Accepted { traffic: connection.connect_info(), silent_timeouts_max, timeout_ms },
@@ -154,12 +154,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn connection_lasts_as_long_as_its_caller_waits() -> io::Result<()> {
-        for (lane, caller_ms, timeouts) in
-            [(Lane::Control, 100, 2), (Lane::Snapshot, 1_000, 16), (Lane::Control, 4_000, 8)]
+        for (purpose, caller_ms, timeouts) in
+            [(Purpose::Control, 100, 2), (Purpose::Snapshot, 1_000, 16), (Purpose::Control, 4_000, 8)]
         {
             let (local, mut remote) = tokio::io::duplex(100);
             let mut limited = SilenceLimit::new(Counted::new(local, ConnectionTraffic::default()), ELECTION);
-            limited.connect_info().set_lane(lane);
+            limited.connect_info().set_purpose(purpose);
             limited.connect_info().allow_timeout(caller_ms);
 
             // A message that arrived during a long pause of this process is still read.

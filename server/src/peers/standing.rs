@@ -1,4 +1,4 @@
-//! Keeps a connection of every lane open to every other member, so that a failover depends neither
+//! Keeps a connection for every purpose open to every other member, so that a failover depends neither
 //! on a name server nor on a firewall that admits new connections. Each connection is verified once,
 //! because an outdated address can lead to another member.
 
@@ -16,15 +16,15 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
-use super::{Lane, Peers};
+use super::{Peers, Purpose};
 
 /// First pause after a connection has failed. Each further pause is twice as long, up to one election
 /// timeout.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 
-/// Tells whether the connection of a lane is open and verified.
+/// Tells whether a connection is open and verified.
 #[derive(Debug)]
-pub struct LaneState {
+pub struct ConnectionState {
     /// Number of the present connection, or of the next one. Starts at 1.
     current: AtomicU64,
     verified: AtomicU64,
@@ -32,7 +32,7 @@ pub struct LaneState {
 }
 
 /// Marks the end of a connection when it is dropped.
-struct Watched(Arc<LaneState>);
+struct Watched(Arc<ConnectionState>);
 
 impl Drop for Watched {
     fn drop(&mut self) {
@@ -41,10 +41,10 @@ impl Drop for Watched {
     }
 }
 
-impl LaneState {
+impl ConnectionState {
     /// `missing` is notified whenever a connection closes.
-    pub fn new(missing: Arc<Notify>) -> LaneState {
-        LaneState { current: AtomicU64::new(1), verified: AtomicU64::new(0), missing }
+    pub fn new(missing: Arc<Notify>) -> ConnectionState {
+        ConnectionState { current: AtomicU64::new(1), verified: AtomicU64::new(0), missing }
     }
 
     /// Returns a value that must be dropped with a new connection.
@@ -79,21 +79,22 @@ impl Peers {
 
     /// Opens the missing connections to `member`, and records the cause if that fails.
     pub async fn connect(&self, member: u64) {
-        let results = join_all(Lane::ALL.map(|lane| self.open(member, lane))).await;
+        let results = join_all(Purpose::ALL.map(|purpose| self.open(member, purpose))).await;
         if let Some(entry) = self.table.entries.lock().get_mut(&member) {
             entry.connection_error = results.into_iter().find_map(Result::err);
         }
     }
 
-    /// Returns whether the connections of all lanes to `member` are open.
+    /// Returns whether the connections for all purposes to `member` are open.
     pub fn is_connected(&self, member: u64) -> bool {
         if planted::is(Bug::LateConnections) {
             return true;
         }
 
         let entries = self.table.entries.lock();
-        let open = |entry: &super::Entry| entry.lanes.values().filter(|(_, state)| state.is_open()).count();
-        entries.get(&member).is_some_and(|entry| open(entry) == Lane::ALL.len())
+        let open =
+            |entry: &super::Entry| entry.connections.values().filter(|(_, state)| state.is_open()).count();
+        entries.get(&member).is_some_and(|entry| open(entry) == Purpose::ALL.len())
     }
 
     /// Returns the reason why the latest attempt to connect to `member` has failed, if it has.
@@ -101,8 +102,8 @@ impl Peers {
         self.table.entries.lock().get(&member)?.connection_error.clone()
     }
 
-    async fn open(&self, member: u64, lane: Lane) -> Result<(), String> {
-        let (channel, state) = self.lane(member, lane).ok_or("its address is unknown")?;
+    async fn open(&self, member: u64, purpose: Purpose) -> Result<(), String> {
+        let (channel, state) = self.connection(member, purpose).ok_or("its address is unknown")?;
         if state.is_open() || planted::is(Bug::LateConnections) {
             return Ok(());
         }
@@ -118,7 +119,7 @@ impl Peers {
 
         if let Some(stranger) = self.describe_stranger(member, &description) {
             // The next connection starts with a new lookup.
-            self.table.entries.lock().get_mut(&member).map(|entry| entry.lanes.remove(&lane));
+            self.table.entries.lock().get_mut(&member).map(|entry| entry.connections.remove(&purpose));
             return Err(format!("its peer URL leads to {stranger}"));
         }
         state.verified.fetch_max(connection, Ordering::Relaxed);

@@ -19,7 +19,7 @@ use super::cached::Cached;
 use super::observer::Observer;
 use super::unmet;
 use crate::node::{Members, Node, View};
-use crate::peers::{Lane, Peers};
+use crate::peers::{Peers, Purpose};
 use crate::runtime::clock::Clock;
 
 /// Time that another member has for its facts. It waits half as long for its own probe.
@@ -158,7 +158,7 @@ impl MemberChecks {
 }
 
 async fn fetch_facts(id: u64, peers: Peers) -> Option<MemberFacts> {
-    let mut client = FactsClient::new(peers.channel(id, Lane::Forwarding)?);
+    let mut client = FactsClient::new(peers.channel(id, Purpose::Forwarding)?);
     let call = client.get(peers.request_to(id, FactsRequest {}));
     let response = tokio::time::timeout(CALL_TIMEOUT, call).await.ok()?.ok()?;
     Some(response.into_inner())

@@ -54,7 +54,7 @@ use super::own_vote::OwnVote;
 use super::snapshot::{Data, Snapshot};
 use super::types::{Peer, TypeConfig, Vote};
 use crate::metrics::{self, Meters};
-use crate::peers::{Lane, Peers};
+use crate::peers::{Peers, Purpose};
 use crate::runtime::background::{Background, Priority};
 use crate::runtime::offload::Large;
 use chunks::SnapshotSplitter;
@@ -102,12 +102,12 @@ impl Network {
     }
 
     /// Creates a lazy connection to `target`, and stores its addresses in the peer table.
-    fn connection(&self, target: u64, node: &Peer, purpose: Purpose) -> Connection {
+    fn connection(&self, target: u64, node: &Peer, payload: Payload) -> Connection {
         self.peers.set_addresses(target, &node.peer_urls);
         Connection {
             peers: self.peers.clone(),
             target,
-            purpose,
+            payload,
             heartbeats: self.heartbeats.clone(),
             heartbeat_stream: None,
             own_vote: self.own_vote.clone(),
@@ -120,16 +120,16 @@ impl Network {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Purpose {
+enum Payload {
     Entries,
     Heartbeats,
 }
 
-/// The connection to one peer, for one purpose.
+/// The connection to one peer, for one kind of payload.
 pub struct Connection {
     peers: Peers,
     target: u64,
-    purpose: Purpose,
+    payload: Payload,
     heartbeats: Heartbeats,
     /// The stream of heartbeats, as long as it works.
     heartbeat_stream: Option<HeartbeatStream>,
@@ -198,7 +198,7 @@ impl AckRecorder {
 }
 
 impl Connection {
-    fn client(&self, lane: Lane) -> Result<ReplicationClient<Channel>, Unreachable<TypeConfig>> {
+    fn client(&self, purpose: Purpose) -> Result<ReplicationClient<Channel>, Unreachable<TypeConfig>> {
         // Unlike an empty member, a seed has a membership from the start, so openraft campaigns.
         if self.peers.timeline().is_some() && !self.peers.incarnations().was_admitted() {
             return Err(self.unreachable("this member has not been admitted yet"));
@@ -206,7 +206,7 @@ impl Connection {
 
         let channel = self
             .peers
-            .channel(self.target, lane)
+            .channel(self.target, purpose)
             .ok_or_else(|| self.unreachable("its address is unknown"))?;
         Ok(ReplicationClient::new(channel))
     }
@@ -236,7 +236,7 @@ impl Connection {
             tonic::Request<T>,
         ) -> Result<tonic::Response<R>, tonic::Status>,
     ) -> Result<R, RPCError<TypeConfig>> {
-        let pending = call(self.client(Lane::Control)?, self.peers.request_to(self.target, message));
+        let pending = call(self.client(Purpose::Control)?, self.peers.request_to(self.target, message));
         let timed_out = join(tokio::time::sleep(self.peers.response_timeout()), obsolete);
 
         tokio::select! {
@@ -258,7 +258,7 @@ impl Connection {
         let first = stream::iter([message::encode_append_request(first)]);
         let rest = input.map(message::encode_next_append_request);
         let requests = self.peers.request_to(self.target, first.chain(rest));
-        let mut client = self.client(Lane::Entries)?;
+        let mut client = self.client(Purpose::Entries)?;
         let call = tokio::time::timeout(self.peers.response_timeout(), client.append(requests));
         let mut responses = match call.await {
             Ok(Ok(responses)) => responses.into_inner(),
@@ -318,7 +318,7 @@ impl Connection {
 
 /// Notifies `voter` that this member has resigned as leader, without naming a successor.
 pub async fn resign(peers: &Peers, voter: u64, vote: Vote) {
-    let Some(channel) = peers.channel(voter, Lane::Control) else { return };
+    let Some(channel) = peers.channel(voter, Purpose::Control) else { return };
     let request =
         message::encode_transfer_request(&TransferLeaderRequest::new(vote, peers.local_id().0, None));
     let mut client = ReplicationClient::new(channel);
@@ -330,7 +330,7 @@ pub async fn resign(peers: &Peers, voter: u64, vote: Vote) {
 
 /// Asks `voter` for a pre-vote. Returns false if it does not respond within an election timeout.
 pub async fn grants_pre_vote(peers: &Peers, voter: u64, request: &VoteRequest<TypeConfig>) -> bool {
-    let Some(channel) = peers.channel(voter, Lane::Control) else { return false };
+    let Some(channel) = peers.channel(voter, Purpose::Control) else { return false };
     let is_pre_vote = true;
     let request = message::encode_ballot_request(request, is_pre_vote);
     let mut client = ReplicationClient::new(channel);
@@ -346,11 +346,11 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Connection;
 
     async fn new_client(&mut self, target: u64, node: &Peer) -> Connection {
-        self.connection(target, node, Purpose::Entries)
+        self.connection(target, node, Payload::Entries)
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, node: &Peer) -> Connection {
-        self.connection(target, node, Purpose::Heartbeats)
+        self.connection(target, node, Payload::Heartbeats)
     }
 }
 
@@ -364,9 +364,9 @@ impl NetStreamAppend<TypeConfig> for Connection {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
         Box::pin(async move {
-            match self.purpose {
-                Purpose::Entries => self.replicate(input).await.inspect_err(|error| self.report(error)),
-                Purpose::Heartbeats => self.send_heartbeat(input).await,
+            match self.payload {
+                Payload::Entries => self.replicate(input).await.inspect_err(|error| self.report(error)),
+                Payload::Heartbeats => self.send_heartbeat(input).await,
             }
         })
     }
@@ -474,7 +474,7 @@ impl Connection {
         let splitter = opened.map_err(|error| self.unreachable(error))?;
         let (chunks, receiver) = mpsc::channel(READ_AHEAD_CHUNKS);
 
-        let mut client = self.client(Lane::Snapshot)?;
+        let mut client = self.client(Purpose::Snapshot)?;
         let mut call =
             pin!(client.install(self.peers.request_to(self.target, ReceiverStream::new(receiver))));
         // The peer may respond before it has received everything, for example with a later vote.

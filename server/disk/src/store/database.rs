@@ -338,11 +338,11 @@ impl Database {
         self.records.sealed_memtable_count() + self.meta.sealed_memtable_count() > 0
     }
 
-    /// Returns a view of what is committed. Later commits do not change it.
-    pub fn view(&self) -> DatabaseView {
+    /// Returns the committed data of this moment. Later commits do not change it.
+    pub fn freeze(&self) -> FrozenDatabase {
         let records = self.records.clone();
         let meta = self.meta.clone();
-        DatabaseView { snapshot: self.committed.lock().clone(), records, meta }
+        FrozenDatabase { snapshot: self.committed.lock().clone(), records, meta }
     }
 
     pub fn health(&self) -> Result<(), Fatal> {
@@ -408,15 +408,15 @@ fn tables_open_max() -> usize {
     usize::try_from(files / 8).unwrap_or(usize::MAX).clamp(32, 900)
 }
 
-/// A consistent view of both keyspaces.
+/// Both keyspaces at one moment.
 #[derive(Clone)]
-pub(super) struct DatabaseView {
+pub(super) struct FrozenDatabase {
     snapshot: fjall::Snapshot,
     records: Keyspace,
     meta: Keyspace,
 }
 
-impl DatabaseView {
+impl FrozenDatabase {
     pub fn records(&self, from: RecordId, to: RecordId) -> fjall::Iter {
         // Clamp an inverted range to an empty one, because fjall does not accept it.
         self.snapshot.range(&self.records, from.encode()..to.max(from).encode())

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use tenure_state::{Fatal, RecordId};
 
 use super::batch::Batch;
-use super::database::{Database, DatabaseView};
+use super::database::{Database, FrozenDatabase};
 use super::memory::{InMemory, Tables};
 use super::resident::assert_may_wait;
 
@@ -43,25 +43,25 @@ impl Engine {
         }
     }
 
-    pub fn view(&self) -> View {
+    pub fn freeze(&self) -> Frozen {
         match self {
-            Engine::Database(database) => View::Database(database.view()),
-            Engine::Memory(memory) => View::Memory(memory.view()),
+            Engine::Database(database) => Frozen::Database(database.freeze()),
+            Engine::Memory(memory) => Frozen::Memory(memory.freeze()),
         }
     }
 
-    pub fn applied_in(&self, view: &View) -> Result<Option<Bytes>, Fatal> {
+    pub fn applied_in(&self, frozen: &Frozen) -> Result<Option<Bytes>, Fatal> {
         assert_may_wait();
-        match view {
-            View::Database(view) => {
-                view.applied().map_err(|error| self.fail_with_error("read the applied position", &error))
+        match frozen {
+            Frozen::Database(frozen) => {
+                frozen.applied().map_err(|error| self.fail_with_error("read the applied position", &error))
             }
-            View::Memory(tables) => Ok(tables.applied()),
+            Frozen::Memory(tables) => Ok(tables.applied()),
         }
     }
 
     pub fn applied(&self) -> Result<Option<Bytes>, Fatal> {
-        self.applied_in(&self.view())
+        self.applied_in(&self.freeze())
     }
 
     pub fn health(&self) -> Result<(), Fatal> {
@@ -96,28 +96,28 @@ impl Engine {
     }
 }
 
-/// A consistent view of what was committed; later commits do not change it.
+/// The committed data at one moment. Later commits do not change it.
 #[derive(Clone)]
-pub(super) enum View {
-    Database(DatabaseView),
+pub(super) enum Frozen {
+    Database(FrozenDatabase),
     Memory(Arc<Tables>),
 }
 
-impl View {
+impl Frozen {
     /// Returns the records with their encoded ids.
     pub fn records(&self, from: RecordId, to: RecordId) -> Iter {
         assert_may_wait();
         match self {
-            View::Database(view) => Iter::Database(view.records(from, to)),
-            View::Memory(tables) => Iter::Memory(tables.records(from, to).into_iter()),
+            Frozen::Database(frozen) => Iter::Database(frozen.records(from, to)),
+            Frozen::Memory(tables) => Iter::Memory(tables.records(from, to).into_iter()),
         }
     }
 
     pub fn meta(&self, prefix: &[u8]) -> Iter {
         assert_may_wait();
         match self {
-            View::Database(view) => Iter::Database(view.meta(prefix)),
-            View::Memory(tables) => Iter::Memory(tables.meta(prefix).into_iter()),
+            Frozen::Database(frozen) => Iter::Database(frozen.meta(prefix)),
+            Frozen::Memory(tables) => Iter::Memory(tables.meta(prefix).into_iter()),
         }
     }
 }

@@ -153,7 +153,7 @@ impl InMemory {
         })
     }
 
-    pub fn view(&self) -> Arc<Tables> {
+    pub fn freeze(&self) -> Arc<Tables> {
         Arc::clone(&self.memory.medium.lock().committed)
     }
 

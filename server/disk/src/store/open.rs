@@ -41,7 +41,7 @@ pub(super) fn open(dir: &Path, options: StoreOptions) -> Result<Shared, OpenErro
 
 pub(super) fn in_memory(memory: &Memory, options: StoreOptions) -> Shared {
     let tables = InMemory::open(memory);
-    let applied = tables.view().applied();
+    let applied = tables.freeze().applied();
     Shared::new(Location::Memory, Arc::new(Engine::Memory(tables)), applied, options)
 }
 

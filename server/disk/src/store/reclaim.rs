@@ -116,7 +116,7 @@ impl Copier<'_> {
 
         self.catch_up(&target)?;
         debug_assert!(self.missed.is_empty());
-        if let Some(applied) = self.source.view().applied()? {
+        if let Some(applied) = self.source.freeze().applied()? {
             target.seal(applied)?;
         }
 

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tenure_state::{Fatal, RecordId};
 
 use super::batch::APPLIED;
-use super::engine::{Engine, Iter, View};
+use super::engine::{Engine, Frozen, Iter};
 
 /// Iterator over records ordered by id, as of the start of the scan. Ends after its first error.
 pub struct Scan {
@@ -37,13 +37,13 @@ pub struct MetaScan {
 impl Scan {
     pub(super) fn new(
         engine: Arc<Engine>,
-        view: &View,
+        frozen: &Frozen,
         pending: Vec<(RecordId, Option<Bytes>)>,
         from: RecordId,
         to: RecordId,
     ) -> Scan {
         debug_assert!(pending.is_sorted_by(|(left, _), (right, _)| left < right));
-        let iter = view.records(from, to);
+        let iter = frozen.records(from, to);
         let committed = Committed { iter: Some(iter), peeked: None, engine };
         Scan { committed, pending: pending.into_iter().peekable(), pushed_back: None }
     }
@@ -108,8 +108,8 @@ impl Iterator for Scan {
 }
 
 impl MetaScan {
-    pub(super) fn new(engine: Arc<Engine>, view: &View, prefix: &[u8]) -> MetaScan {
-        MetaScan { iter: Some(view.meta(prefix)), engine }
+    pub(super) fn new(engine: Arc<Engine>, frozen: &Frozen, prefix: &[u8]) -> MetaScan {
+        MetaScan { iter: Some(frozen.meta(prefix)), engine }
     }
 }
 

@@ -163,15 +163,15 @@ impl Shared {
     pub fn scan(&self, from: RecordId, to: RecordId) -> Result<Scan, Fatal> {
         let state = self.state.lock();
         state.engine.health()?;
-        // Read the backlog and the database view under one lock, so that they are consistent.
+        // Read the backlog and freeze the database under one lock, so that they are consistent.
         let batches = state.backlog.overlapping(from, to);
-        let view = state.engine.view();
+        let frozen = state.engine.freeze();
         let engine = Arc::clone(&state.engine);
         drop(state);
 
         let changes = batches.iter().flat_map(|batch| batch.between(from, to));
         let pending = last_per_key(changes.cloned().collect());
-        Ok(Scan::new(engine, &view, pending, from, to))
+        Ok(Scan::new(engine, &frozen, pending, from, to))
     }
 
     /// Returns the metadata pairs whose key starts with `prefix`, including uncommitted changes.
@@ -179,12 +179,12 @@ impl Shared {
         let state = self.state.lock();
         state.engine.health()?;
         let pending = state.backlog.meta(prefix);
-        let view = state.engine.view();
+        let frozen = state.engine.freeze();
         let engine = Arc::clone(&state.engine);
         drop(state);
 
         // Overlay the pending changes on the committed pairs.
-        let mut pairs = MetaScan::new(engine, &view, prefix).collect::<Result<Vec<_>, Fatal>>()?;
+        let mut pairs = MetaScan::new(engine, &frozen, prefix).collect::<Result<Vec<_>, Fatal>>()?;
         for (key, value) in pending {
             // A pending value of `None` is a deletion.
             let position = pairs.binary_search_by(|(other, _)| other.cmp(&key));

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tenure_state::{Fatal, RecordId};
 
-use super::engine::{Engine, View};
+use super::engine::{Engine, Frozen};
 use super::read_ahead::ReadAhead;
 use super::scan::{MetaScan, Scan};
 
@@ -14,7 +14,7 @@ use super::scan::{MetaScan, Scan};
 /// not reclaimed.
 #[derive(Clone)]
 pub struct Snapshot {
-    view: View,
+    frozen: Frozen,
     applied: Option<Bytes>,
     engine: Arc<Engine>,
 }
@@ -22,9 +22,9 @@ pub struct Snapshot {
 impl Snapshot {
     pub(super) fn take(engine: Arc<Engine>) -> Result<Snapshot, Fatal> {
         engine.health()?;
-        let view = engine.view();
-        let applied = engine.applied_in(&view)?;
-        Ok(Snapshot { view, applied, engine })
+        let frozen = engine.freeze();
+        let applied = engine.applied_in(&frozen)?;
+        Ok(Snapshot { frozen, applied, engine })
     }
 
     /// Returns the position up to which the log was applied, or `None` if nothing was ever written.
@@ -44,12 +44,12 @@ impl Snapshot {
 
     /// Returns the records in `from <= id < to`.
     pub fn records_between(&self, from: RecordId, to: RecordId) -> Scan {
-        Scan::new(Arc::clone(&self.engine), &self.view, Vec::new(), from, to)
+        Scan::new(Arc::clone(&self.engine), &self.frozen, Vec::new(), from, to)
     }
 
     /// Returns the metadata ordered by key, without `applied`.
     pub fn meta(&self) -> MetaScan {
-        MetaScan::new(Arc::clone(&self.engine), &self.view, b"")
+        MetaScan::new(Arc::clone(&self.engine), &self.frozen, b"")
     }
 }
 

@@ -9,7 +9,7 @@ use tenure_proto::internal::{ReadIndexRequest, ReadIndexResponse};
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 
-use crate::peers::{Lane, Peers};
+use crate::peers::{Peers, Purpose};
 use crate::raft::{LeaderTerm, Unavailable};
 
 /// Stream that is kept between requests. A new one is needed for another leader or after a failure.
@@ -87,7 +87,8 @@ impl RemoteReadIndex {
         };
 
         if !self.stream.is_open_to(leader) {
-            let channel = self.peers.channel(leader.member, Lane::Forwarding).ok_or(Unavailable::NoLeader)?;
+            let channel =
+                self.peers.channel(leader.member, Purpose::Forwarding).ok_or(Unavailable::NoLeader)?;
             let (requests, receiver) = request_channel();
             let request = self.peers.request_to(leader.member, receiver);
             let mut client = ForwardingClient::new(channel);

@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status};
 
 use super::leader_stream::{LeaderStream, request_channel};
 use super::renewals::{RenewalBatch, Renewals};
-use crate::peers::{Lane, Peers};
+use crate::peers::{Peers, Purpose};
 use crate::raft::{LeaderTerm, Leadership, Unavailable};
 
 /// Client for the leader's lease operations. Clones share their state.
@@ -126,7 +126,7 @@ impl RemoteLeases {
         if !stream.is_open_to(leader) {
             let (requests, receiver) = request_channel();
             let request = self.peers.request_to(leader.member, receiver);
-            let mut client = self.client(leader, Lane::Forwarding)?;
+            let mut client = self.client(leader, Purpose::Forwarding)?;
             // Boxed, because the compiler otherwise cannot resolve the lifetimes when this is
             // spawned.
             let call: BoxFuture<'_, _> = Box::pin(client.renew(request));
@@ -143,7 +143,7 @@ impl RemoteLeases {
     pub async fn renew_waiting(&self, leader: LeaderTerm, ids: &[LeaseId]) -> Result<Vec<i64>, Unavailable> {
         let ids: Vec<i64> = ids.iter().map(|id| id.0).collect();
         let count = ids.len();
-        let mut client = self.client(leader, Lane::Forwarding)?;
+        let mut client = self.client(leader, Purpose::Forwarding)?;
         let request = self.request_to(leader, RenewRequest { ids }, self.timeout);
         let ttls = into_message(client.renew_patiently(request).await)?.ttls;
 
@@ -154,7 +154,7 @@ impl RemoteLeases {
 
     /// Returns the remaining seconds of a lease, or `None` if it does not exist.
     pub async fn remaining(&self, leader: LeaderTerm, id: LeaseId) -> Result<Option<i64>, Unavailable> {
-        let mut client = self.client(leader, Lane::Forwarding)?;
+        let mut client = self.client(leader, Purpose::Forwarding)?;
         let request = self.request_to(leader, LeaseTimeRequest { id: id.0 }, self.short_timeout);
         let response = into_message(client.lease_time(request).await)?;
         Ok(response.known.then_some(response.remaining_s))
@@ -162,13 +162,13 @@ impl RemoteLeases {
 
     /// Returns all leases, the earliest deadline first.
     pub async fn list_by_deadline(&self, leader: LeaderTerm) -> Result<Vec<LeaseId>, Unavailable> {
-        let mut client = self.client(leader, Lane::Bulk)?;
+        let mut client = self.client(leader, Purpose::Bulk)?;
         let request = self.request_to(leader, LeaseOrderRequest {}, self.timeout);
         Ok(into_message(client.lease_order(request).await)?.ids.into_iter().map(LeaseId).collect())
     }
 
-    fn client(&self, leader: LeaderTerm, lane: Lane) -> Result<ForwardingClient<Channel>, Unavailable> {
-        let channel = self.peers.channel(leader.member, lane).ok_or(Unavailable::NoLeader)?;
+    fn client(&self, leader: LeaderTerm, purpose: Purpose) -> Result<ForwardingClient<Channel>, Unavailable> {
+        let channel = self.peers.channel(leader.member, purpose).ok_or(Unavailable::NoLeader)?;
         // A response may list every lease, so its size has no fixed limit.
         Ok(ForwardingClient::new(channel).max_decoding_message_size(usize::MAX))
     }

@@ -20,7 +20,7 @@ use tonic::transport::Channel;
 use super::REFUSALS_MAX;
 use super::leader_stream::request_channel;
 use super::pending::{Outgoing, PendingProposals, Refusal};
-use crate::peers::{Lane, Peers};
+use crate::peers::{Peers, Purpose};
 use crate::raft::{Consensus, LeaderTerm, Leadership, Unavailable};
 use crate::runtime::clock::Clock;
 
@@ -96,7 +96,7 @@ impl Sender {
         // No request is ever sent. Holding `_open` keeps the idle stream open.
         let (_open, requests) = request_channel();
         let request = self.peers.request_to(leader_term.member, requests);
-        let mut client = self.client(leader_term, Lane::Forwarding)?;
+        let mut client = self.client(leader_term, Purpose::Forwarding)?;
         let mut idle_call: BoxFuture<'_, _> = Box::pin(client.read_index(request));
 
         // On a retry, check the second connection before forwarding. The first attempt opens both
@@ -119,8 +119,8 @@ impl Sender {
         }
     }
 
-    fn client(&self, leader_term: LeaderTerm, lane: Lane) -> Result<ForwardingClient<Channel>, Status> {
-        let channel = self.peers.channel(leader_term.member, lane);
+    fn client(&self, leader_term: LeaderTerm, purpose: Purpose) -> Result<ForwardingClient<Channel>, Status> {
+        let channel = self.peers.channel(leader_term.member, purpose);
         channel
             .map(ForwardingClient::new)
             .ok_or_else(|| Status::unavailable("the leader's address is unknown"))
@@ -129,7 +129,7 @@ impl Sender {
     /// Sends proposals to a leader on another member until that fails. Also resends those that were
     /// lost on an earlier stream to the same leader.
     async fn forward(&self, leader_term: LeaderTerm) -> Result<!, Status> {
-        let mut client = self.client(leader_term, Lane::Bulk)?;
+        let mut client = self.client(leader_term, Purpose::Bulk)?;
         let unconfirmed = self.pending.sent_to(leader_term);
         let pending = self.pending.clone();
         let batches = stream::poll_fn(move |context| {

@@ -12,7 +12,7 @@ use tenure_state::Member;
 
 use super::Members;
 use crate::joining;
-use crate::peers::Lane;
+use crate::peers::Purpose;
 use crate::peers::incarnations::Stage;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -55,7 +55,7 @@ impl Members {
         }
 
         let member = member.id;
-        let mut client = JoiningClient::new(peers.channel(member, Lane::Forwarding)?);
+        let mut client = JoiningClient::new(peers.channel(member, Purpose::Forwarding)?);
         let call = client.describe(peers.request_to(member, request));
         let response = tokio::time::timeout(self.settings.election_timeout, call).await;
         let response = response.ok()?.ok()?.into_inner();

@@ -7,7 +7,7 @@ use tenure_problems::clocks::Reading;
 use tenure_proto::internal::DescribeRequest;
 
 use super::Members;
-use crate::peers::Lane;
+use crate::peers::Purpose;
 
 /// Maximum difference between wall clocks that agree, in milliseconds.
 const AGREEMENT_MS: u64 = 1_000;
@@ -27,7 +27,7 @@ impl Members {
             return Some(Probed { applied: self.consensus.progress().applied, clock: Reading::default() });
         }
 
-        let mut client = JoiningClient::new(self.membership.peers.channel(member, Lane::Forwarding)?);
+        let mut client = JoiningClient::new(self.membership.peers.channel(member, Purpose::Forwarding)?);
         let sent_ms = self.clock.now_ms();
         let sent_unix_ms = self.clock.unix_ms();
         let call = client.describe(DescribeRequest::default());

@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status};
 
 use super::{ChangeResult, Members, MembershipTracker, Refused};
 use crate::node::error::Error;
-use crate::peers::{Lane, Peers};
+use crate::peers::{Peers, Purpose};
 use crate::raft::Unavailable;
 
 /// Returns the gRPC service to which followers forward membership changes.
@@ -113,7 +113,7 @@ impl Joining for DescribeService {
 
 /// Asks `peer` whether this member has been removed, or its cluster replaced, and records that.
 pub async fn check_removal(peers: &Peers, peer: u64) {
-    let Some(channel) = peers.channel(peer, Lane::Forwarding) else { return };
+    let Some(channel) = peers.channel(peer, Purpose::Forwarding) else { return };
     let Ok(response) = JoiningClient::new(channel).describe(DescribeRequest::default()).await else { return };
     let description = response.into_inner();
 

@@ -9,7 +9,7 @@ use tenure_proto::internal::{AppendRequest, AppendResponse};
 use super::heartbeat_stream::HeartbeatStream;
 use super::{AppendResponses, Connection, Heartbeats, message};
 use crate::metrics::Stopwatch;
-use crate::peers::Lane;
+use crate::peers::Purpose;
 use crate::raft::contacts::HeartbeatResponse;
 use crate::raft::types::TypeConfig;
 
@@ -111,7 +111,7 @@ impl Connection {
         }
 
         self.heartbeat_stream = None;
-        let client = self.client(Lane::Control)?;
+        let client = self.client(Purpose::Control)?;
         let opened = HeartbeatStream::open(client, &self.peers, self.target, request.clone()).await;
         let stream = self.heartbeat_stream.insert(opened.map_err(|status| self.status_error(&status))?);
         contacts.lock().member(self.target).priority = stream.priority;

@@ -23,7 +23,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::chunks::{Assembled, SnapshotAssembler, malformed};
 use super::{HEARTBEATS, Inbound, PRIORITY, message};
-use crate::peers::{Accepted, Lane, Peers};
+use crate::peers::{Accepted, Peers, Purpose};
 use crate::raft::failure_detector::FailureDetector;
 use crate::raft::snapshot::{self, Data, Meta, ReceivedState, Snapshot, StateLoader};
 use crate::raft::types::{CommittedLeaderId, LeaderTerm, TypeConfig, Vote};
@@ -173,7 +173,7 @@ impl Replication for Service {
     ) -> Result<Response<SnapshotReceipt>, Status> {
         let caller = self.peers.caller(request.metadata())?;
         if let Some(connection) = request.extensions().get::<Accepted>() {
-            connection.set_lane(Lane::Snapshot);
+            connection.set_purpose(Purpose::Snapshot);
         }
         let service = self.clone();
         let chunks = request.into_inner();

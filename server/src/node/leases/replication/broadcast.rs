@@ -24,7 +24,7 @@ use super::super::SharedLessor;
 use super::{LEASES_PER_MESSAGE, to_wire};
 use crate::node::forwarding::leader_stream::{LeaderStream, request_channel};
 use crate::node::forwarding::renewals::{RenewalBatch, Renewals};
-use crate::peers::{Lane, Peers};
+use crate::peers::{Peers, Purpose};
 use crate::raft::{Consensus, LeaderTerm, Unavailable};
 use crate::runtime::bulk;
 
@@ -392,7 +392,7 @@ impl Voter {
             let target = LeaderTerm { term: self.leader.term, member: self.member };
             if !self.stream.is_open_to(target) {
                 let unknown = || Status::unavailable("the peer's address is unknown");
-                let channel = peers.channel(self.member, Lane::Forwarding).ok_or_else(unknown)?;
+                let channel = peers.channel(self.member, Purpose::Forwarding).ok_or_else(unknown)?;
                 let (requests, receiver) = request_channel();
                 let request = peers.request_to(self.member, receiver);
 

@@ -13,7 +13,7 @@ use tonic::Status;
 
 use super::super::SharedLessor;
 use super::{LEASES_PER_MESSAGE, from_wire};
-use crate::peers::{Lane, Peers};
+use crate::peers::{Peers, Purpose};
 use crate::raft::Consensus;
 
 /// Delay before a member is asked again. Its vote may not be on its disk yet.
@@ -126,7 +126,7 @@ async fn fetch_report(
     applied_index: u64,
 ) -> Result<VoterReport, Status> {
     let unknown = || Status::unavailable("the peer's address is unknown");
-    let channel = peers.channel(member, Lane::Forwarding).ok_or_else(unknown)?;
+    let channel = peers.channel(member, Purpose::Forwarding).ok_or_else(unknown)?;
     let request = peers.request_to(member, RecallRequest { term, applied: applied_index });
     let mut responses = WitnessClient::new(channel).recall(request).await?.into_inner();
 

@@ -6,7 +6,7 @@ use tenure_proto::internal::LastRevocationRequest;
 use tenure_state::LeaseId;
 
 use crate::node::read_index::ReadIndex;
-use crate::peers::{Lane, Peers};
+use crate::peers::{Peers, Purpose};
 use crate::raft::{Consensus, Unavailable};
 
 /// Returns an upper bound on the index of the last committed entry that revokes one of the given
@@ -24,7 +24,7 @@ pub async fn last_revocation_as_leader(
 /// Calls [`last_revocation_as_leader`] on the member `leader`. Any failure is reported as
 /// `NoLeader`.
 pub async fn last_revocation_at(peers: &Peers, leader: u64, ids: &[LeaseId]) -> Result<u64, Unavailable> {
-    let channel = peers.channel(leader, Lane::Forwarding).ok_or(Unavailable::NoLeader)?;
+    let channel = peers.channel(leader, Purpose::Forwarding).ok_or(Unavailable::NoLeader)?;
     let request = LastRevocationRequest { leases: ids.iter().map(|id| id.0).collect() };
 
     let response = WitnessClient::new(channel).last_revocation(peers.request_to(leader, request)).await;
