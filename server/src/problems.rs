@@ -154,7 +154,7 @@ impl Problems {
 
         let health = *self.consensus.health().borrow();
         let is_current =
-            health.problem.is_none() && !health.is_lagging && !self.consensus.leadership().borrow().lost;
+            health.impairment.is_none() && !health.is_lagging && !self.consensus.leadership().borrow().lost;
         let mut incomplete = unmet(&[
             (is_current, "this member is cut off or behind, so its data may be outdated"),
             (

@@ -72,7 +72,7 @@ use tokio::task::unconstrained;
 pub use apply::ApplyListener;
 pub use contacts::Link;
 pub use disks::Disk;
-pub use health::{Health, Problem};
+pub use health::{Health, Impairment};
 pub use leadership::Leadership;
 pub use membership::{Change, ChangeError, Follower, Participant, Roster};
 pub use types::{Deferred, LeaderTerm, Reply, Reservation};

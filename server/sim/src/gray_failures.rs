@@ -14,7 +14,7 @@ use bytes::Bytes;
 use tenure_disk::FakeDisk;
 use tenure_disk::store::Memory;
 use tenure_harness::history::{Outcome, Request, Response};
-use tenured::raft::{Consensus, Disk, Problem};
+use tenured::raft::{Consensus, Disk, Impairment};
 
 use crate::cluster::{Cluster, MEMBERS};
 use crate::execute;
@@ -53,8 +53,8 @@ impl Cluster {
         self.members[member].handles().unwrap().consensus
     }
 
-    fn problem(&self, member: usize) -> Option<Problem> {
-        self.consensus(member).health().borrow().problem
+    fn impairment(&self, member: usize) -> Option<Impairment> {
+        self.consensus(member).health().borrow().impairment
     }
 
     /// Starts a request without advancing the time, and returns a receiver for its response.
@@ -161,12 +161,12 @@ fn leader_with_a_hung_log_hands_over_and_recovers() {
         cluster.members[leader].set_disk_latency(HUNG);
         cluster.advance(1_700);
         assert_ne!(cluster.leader(), Ok(leader));
-        assert_eq!(cluster.problem(leader), Some(Problem::DiskStalled(Disk::Log)));
+        assert_eq!(cluster.impairment(leader), Some(Impairment::DiskStalled(Disk::Log)));
         cluster.keep_alive(leader, lease, 6);
 
         cluster.members[leader].set_disk_latency(DISK_MS);
         cluster.advance(2_000);
-        assert_eq!(cluster.problem(leader), None);
+        assert_eq!(cluster.impairment(leader), None);
         cluster.write(leader, 100);
         cluster.assert_elections(1);
     });
@@ -190,11 +190,11 @@ fn leader_with_a_hung_store_hands_over() {
         cluster.advance(6_000);
         assert_ne!(cluster.leader(), Ok(leader));
         cluster.advance(10_000);
-        assert_eq!(cluster.problem(leader), Some(Problem::DiskStalled(Disk::Store)));
+        assert_eq!(cluster.impairment(leader), Some(Impairment::DiskStalled(Disk::Store)));
 
         drop(hung);
         cluster.advance(500);
-        assert_eq!(cluster.problem(leader), None);
+        assert_eq!(cluster.impairment(leader), None);
         cluster.assert_elections(1);
     });
 }
@@ -206,7 +206,7 @@ fn follower_with_hung_log_reports_it_and_fails_requests() {
         assert!(matches!(cluster.request(follower, put(), 8_000), Outcome::Unknown(_)));
         assert_eq!(cluster.consensus(follower).health().borrow().hung_disk, Some(Disk::Log));
         assert!(cluster.consensus(follower).leadership().borrow().long_lost);
-        assert_eq!(cluster.problem(leader), None);
+        assert_eq!(cluster.impairment(leader), None);
 
         cluster.members[follower].set_disk_latency(DISK_MS);
         cluster.write(follower, 500);
@@ -240,7 +240,7 @@ fn renewals_do_not_wait_for_the_disks_of_followers() {
         cluster.send(leader, put());
 
         cluster.keep_alive(leader, lease, 6);
-        assert_eq!(cluster.problem(leader), Some(Problem::QuorumStalled));
+        assert_eq!(cluster.impairment(leader), Some(Impairment::QuorumStalled));
         cluster.assert_elections(0);
     });
 }
@@ -291,7 +291,7 @@ fn unreachable_leader_hands_over_and_is_not_reelected() {
             }
             cluster.write(followers[0], 4_000);
             cluster.advance(8_000);
-            assert_eq!(cluster.problem(leader), Some(Problem::NoLeader));
+            assert_eq!(cluster.impairment(leader), Some(Impairment::NoLeader));
 
             cluster.network.heal();
             cluster.write(leader, 3_000);
@@ -305,11 +305,11 @@ fn follower_reports_unreachable_leader_without_election() {
     simulate(|cluster, [leader, follower, _]| {
         cluster.network.block(follower, leader, Some(Block::Drop));
         cluster.advance(5_000);
-        assert_eq!(cluster.problem(follower), Some(Problem::LeaderUnreachable));
+        assert_eq!(cluster.impairment(follower), Some(Impairment::LeaderUnreachable));
 
         cluster.network.heal();
         cluster.advance(1_500);
-        assert_eq!(cluster.problem(follower), None);
+        assert_eq!(cluster.impairment(follower), None);
         cluster.assert_elections(0);
     });
 }
@@ -326,7 +326,7 @@ fn leader_with_a_wrong_peer_url_hands_over() {
 
         cluster.keep_alive(follower, lease, 6);
         cluster.write(other, 100);
-        assert_eq!(cluster.problem(leader), Some(Problem::NoLeader));
+        assert_eq!(cluster.impairment(leader), Some(Impairment::NoLeader));
     });
 }
 

@@ -28,7 +28,7 @@ impl HealthService {
     /// Returns the status of a service. The empty name stands for the whole server.
     fn status(&self, service: &str) -> ServingStatus {
         match service {
-            "" if *self.stopping.borrow() || self.health.borrow().problem.is_some() => {
+            "" if *self.stopping.borrow() || self.health.borrow().impairment.is_some() => {
                 ServingStatus::NotServing
             }
             "" => ServingStatus::Serving,

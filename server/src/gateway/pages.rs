@@ -19,7 +19,7 @@ use crate::config::ETCD_COMPATIBILITY_VERSION;
 use crate::metrics::{CONTENT_TYPE, Counter, Registry};
 use crate::node::{Error, Node, Reader, View};
 use crate::process::readiness::{NOT_SERVING, Readiness};
-use crate::raft::{Health, Leadership, Problem};
+use crate::raft::{Health, Impairment, Leadership};
 use crate::scrape::Scrape;
 
 /// State that the pages report on.
@@ -160,7 +160,7 @@ impl Pages {
         }
 
         let serializable = query_values(query, "serializable").any(|value| value == "true");
-        if !serializable && self.problem() == Some(Problem::NoLeader) {
+        if !serializable && self.impairment() == Some(Impairment::NoLeader) {
             return Some("RAFT NO LEADER".to_owned());
         }
 
@@ -180,23 +180,23 @@ impl Pages {
         None
     }
 
-    /// Returns the health monitor's current problem, or else `NoLeader` if the leader is lost.
-    fn problem(&self) -> Option<Problem> {
+    /// Returns the health monitor's current impairment, or else `NoLeader` if the leader is lost.
+    fn impairment(&self) -> Option<Impairment> {
         let lost = self.leadership.borrow().lost;
-        self.health.borrow().problem.or(lost.then_some(Problem::NoLeader))
+        self.health.borrow().impairment.or(lost.then_some(Impairment::NoLeader))
     }
 
-    /// Tries a linearizable read. Fails as soon as a problem is known, before the read times out.
+    /// Tries a linearizable read. Fails as soon as an impairment is known, before the read times out.
     async fn linearizable_read(&self) -> Result<(), String> {
         let mut health = self.health.clone();
-        let problem = async {
-            let unhealthy = health.wait_for(|health| health.problem.is_some()).await.ok()?;
-            unhealthy.problem
+        let impairment = async {
+            let unhealthy = health.wait_for(|health| health.impairment.is_some()).await.ok()?;
+            unhealthy.impairment
         };
 
         tokio::select! {
             biased;
-            Some(problem) = problem => Err(problem.to_string()),
+            Some(impairment) = impairment => Err(impairment.to_string()),
             result = self.read(probe_request()) => result,
         }
     }
@@ -218,7 +218,7 @@ impl Pages {
     async fn read(&self, request: RangeRequest) -> Result<(), String> {
         match self.reader.range(None, &request).await {
             Ok(_) => Ok(()),
-            Err(Error::Unavailable(_)) => Err(Problem::NoLeader.to_string()),
+            Err(Error::Unavailable(_)) => Err(Impairment::NoLeader.to_string()),
             Err(error) => Err(format!("{error:?}")),
         }
     }
@@ -282,7 +282,7 @@ impl Pages {
                 self.readiness.reason().map_or(Ok(()), |reason| Err(format!("{NOT_SERVING}: {reason}")))
             }
             Check::Disk => match self.health.borrow().hung_disk {
-                Some(disk) => Err(Problem::DiskStalled(disk).to_string()),
+                Some(disk) => Err(Impairment::DiskStalled(disk).to_string()),
                 None => Ok(()),
             },
         }
@@ -298,7 +298,7 @@ pub(super) fn is_monitoring_path(path: &str) -> bool {
 
 /// Serves a monitoring path before the node runs, when the member is alive but not ready.
 pub(super) fn before_node(uri: &Uri, reason: &str, registry: &Registry) -> Response<Body> {
-    let problem = format!("{NOT_SERVING}: {reason}");
+    let text = format!("{NOT_SERVING}: {reason}");
     let unavailable = |text| text_response(StatusCode::SERVICE_UNAVAILABLE, text);
     let health = |health, reason| json!({ "health": health, "reason": reason }).to_string();
     let is_liveness =
@@ -307,10 +307,10 @@ pub(super) fn before_node(uri: &Uri, reason: &str, registry: &Registry) -> Respo
     match uri.path() {
         "/version" => version_response(),
         "/health" if is_liveness => text_response(StatusCode::OK, health("true", String::new())),
-        "/health" => unavailable(health("false", format!("RANGE ERROR:{problem}"))),
-        path if path.starts_with("/livez") => text_response(StatusCode::OK, format!("ok\n{problem}\n")),
+        "/health" => unavailable(health("false", format!("RANGE ERROR:{text}"))),
+        path if path.starts_with("/livez") => text_response(StatusCode::OK, format!("ok\n{text}\n")),
         path if path.starts_with("/readyz") => {
-            unavailable(format!("[-]serving failed: {problem}\nreadyz check failed\n"))
+            unavailable(format!("[-]serving failed: {text}\nreadyz check failed\n"))
         }
         "/metrics" => typed_response(StatusCode::OK, CONTENT_TYPE, Scrape::page_before_node(registry)),
         _ => text_response(StatusCode::NOT_FOUND, "404 page not found\n"),

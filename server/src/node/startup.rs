@@ -107,16 +107,16 @@ impl Node {
         loop {
             let is_admitted = self.peers.incarnations().stage() == Stage::Admitted;
             let has_leader = self.consensus.leadership().borrow().leader.is_some();
-            let problem = self.consensus.health().borrow().problem;
+            let impairment = self.consensus.health().borrow().impairment;
 
-            if is_admitted && has_leader && problem.is_none() {
+            if is_admitted && has_leader && impairment.is_none() {
                 self.readiness.set_working("catching up with the leader");
             } else {
-                let headline = match problem.filter(|_| has_leader) {
+                let headline = match impairment.filter(|_| has_leader) {
                     _ if !is_admitted => {
                         "this member is starting for the first time and is waiting for a quorum".into()
                     }
-                    Some(problem) => problem.to_string(),
+                    Some(impairment) => impairment.to_string(),
                     None => "there is no leader, which needs a majority of the voters".to_owned(),
                 };
                 let mut causes = inquiry.absentees(identity.cluster, &self.other_voters(identity)).await;

@@ -174,7 +174,7 @@ impl Observer {
 
         let health = *self.consensus.health().borrow();
         let lag = health.is_lagging.then(|| "it has been behind the leader for over five seconds".to_owned());
-        let fault = health.problem.map(|problem| problem.to_string()).or(lag)?;
+        let fault = health.impairment.map(|impairment| impairment.to_string()).or(lag)?;
 
         let error = self.consensus.snapshot_error().map(|error| format!(" ({error})")).unwrap_or_default();
         Some(Problem::new(Code::MemberUnhealthy, &self.name, format!("reports: {fault}{error}")))

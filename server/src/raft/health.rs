@@ -9,7 +9,7 @@ use super::types::LeaderTerm;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Health {
     /// The reason why clients should use another member.
-    pub problem: Option<Problem>,
+    pub impairment: Option<Impairment>,
     /// A disk that has been stalled for so long that it is not merely slow.
     pub hung_disk: Option<Disk>,
     /// This member has lacked a committed entry for several seconds.
@@ -25,7 +25,7 @@ pub struct Health {
 
 /// Reason why a member cannot serve its clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Problem {
+pub enum Impairment {
     DiskStalled(Disk),
     NoLeader,
     LeaderUnreachable,
@@ -33,16 +33,16 @@ pub enum Problem {
     SnapshotFailed,
 }
 
-impl fmt::Display for Problem {
+impl fmt::Display for Impairment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Problem::DiskStalled(disk) => write!(f, "the disk of the {} is stalled", disk.name()),
-            Problem::NoLeader => f.write_str("the cluster has no leader, or did not respond in time"),
-            Problem::LeaderUnreachable => f.write_str("this member cannot connect to the leader"),
-            Problem::SnapshotFailed => {
+            Impairment::DiskStalled(disk) => write!(f, "the disk of the {} is stalled", disk.name()),
+            Impairment::NoLeader => f.write_str("the cluster has no leader, or did not respond in time"),
+            Impairment::LeaderUnreachable => f.write_str("this member cannot connect to the leader"),
+            Impairment::SnapshotFailed => {
                 f.write_str("this member cannot store the snapshot that it needs to catch up")
             }
-            Problem::QuorumStalled => {
+            Impairment::QuorumStalled => {
                 f.write_str("cannot commit writes because too many followers have stalled disks")
             }
         }

@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use super::contacts::{ContactTable, Contacts};
 use super::disks::{Disk, DiskSampler};
 use super::handover::{Cluster, Voter};
-use super::health::{Health, Problem};
+use super::health::{Health, Impairment};
 use super::log_guard::LogGuard;
 use super::own_vote::OwnVote;
 use super::types::{LeaderTerm, TypeConfig, Vote};
@@ -173,7 +173,7 @@ impl Monitor {
         // Only a pre-vote shows whether the running election is still waiting for a disk.
         self.parts.raft.runtime_config().pre_vote(self.parts.pre_vote || self.parts.own_vote.is_undecided());
 
-        let cluster_problem = if is_leader {
+        let cluster_impairment = if is_leader {
             self.check_as_leader(&mut table, &metrics)
         } else if metrics.membership_config.nodes().next().is_none() {
             // An empty member learns the leader's address only from its first entries or snapshot.
@@ -181,7 +181,7 @@ impl Monitor {
         } else {
             self.check_as_follower(&mut table)
         };
-        let unreachable = cluster_problem == Some(Problem::LeaderUnreachable);
+        let unreachable = cluster_impairment == Some(Impairment::LeaderUnreachable);
         self.parts.meters.unreachable.set(u8::from(unreachable));
 
         let committed = table.leader_committed.max(metrics.cluster_committed.map_or(0, |id| id.index));
@@ -193,28 +193,28 @@ impl Monitor {
         let (awaited, waited_ms) = self.awaited;
         self.awaited = if awaited > applied { (awaited, waited_ms + self.tick_ms) } else { (committed, 0) };
 
-        let snapshot_problem = table.snapshot_error.as_ref().map(|_| Problem::SnapshotFailed);
-        let cluster_problem = cluster_problem.or(snapshot_problem);
-        let health = self.assess_health(&table, cluster_problem, is_behind);
+        let snapshot_impairment = table.snapshot_error.as_ref().map(|_| Impairment::SnapshotFailed);
+        let cluster_impairment = cluster_impairment.or(snapshot_impairment);
+        let health = self.assess_health(&table, cluster_impairment, is_behind);
         self.health.send_if_modified(|previous| std::mem::replace(previous, health) != health);
     }
 
     /// Derives this member's health. A stalled disk takes precedence over a silent leader, and that
-    /// over `cluster_problem`. `is_behind` means that some committed entries are not applied here.
+    /// over `cluster_impairment`. `is_behind` means that some committed entries are not applied here.
     fn assess_health(
         &self,
         table: &ContactTable,
-        cluster_problem: Option<Problem>,
+        cluster_impairment: Option<Impairment>,
         is_behind: bool,
     ) -> Health {
         // A stall matters to clients if it lasts, or if the other members are getting ahead.
         let long_stall = Disk::stalled(&table.disks, LONG_STALL_FACTOR * self.election_ms);
         let is_log_stalled = self.stalled == Some(Disk::Log);
         let blocking_stall = (is_log_stalled && is_behind).then_some(Disk::Log);
-        let disk_problem = long_stall.or(blocking_stall).map(Problem::DiskStalled);
+        let disk_impairment = long_stall.or(blocking_stall).map(Impairment::DiskStalled);
 
         let silent = table.silent_ms / self.tick_ms >= SILENT_TICKS;
-        let leader_problem = silent.then_some(Problem::NoLeader);
+        let leader_impairment = silent.then_some(Impairment::NoLeader);
 
         // On a slow disk, the vote waits for several writes, none of which need be stalled.
         let is_leader_saved = self.vote.is_some_and(|vote| {
@@ -223,9 +223,9 @@ impl Monitor {
         });
 
         let hung_disk = Disk::hung(&table.disks, self.election_ms);
-        let is_leader_unreachable = cluster_problem == Some(Problem::LeaderUnreachable);
+        let is_leader_unreachable = cluster_impairment == Some(Impairment::LeaderUnreachable);
         Health {
-            problem: disk_problem.or(leader_problem).or(cluster_problem),
+            impairment: disk_impairment.or(leader_impairment).or(cluster_impairment),
             hung_disk,
             is_lagging: self.awaited.1 >= LAG_MS,
             silent,
@@ -249,7 +249,7 @@ impl Monitor {
             tracing::warn!(
                 waited_ms = disk.wait_ms(disks),
                 "{}: an operation has not completed; check the device and its file system",
-                Problem::DiskStalled(disk)
+                Impairment::DiskStalled(disk)
             );
         } else if let Some(disk) = previous {
             tracing::info!("the disk of the {} has recovered", disk.name());
@@ -288,7 +288,7 @@ impl Monitor {
 
     /// Checks that this member can connect to the leader whose heartbeats it receives. Tracks how
     /// long the connection has been missing, and logs its loss and its recovery.
-    fn check_as_follower(&mut self, table: &mut ContactTable) -> Option<Problem> {
+    fn check_as_follower(&mut self, table: &mut ContactTable) -> Option<Impairment> {
         let leader = table.leader.member;
         // Member 0 means that no leader has made contact yet.
         let has_contact = leader != 0 && table.silent_ms <= FRESH_TICKS * self.tick_ms;
@@ -312,12 +312,12 @@ impl Monitor {
         } else if contact.links > 0 && self.logged_unlinked.remove(&leader) {
             tracing::info!(leader = %MemberId(leader), "connected to the leader again");
         }
-        unreachable.then_some(Problem::LeaderUnreachable)
+        unreachable.then_some(Impairment::LeaderUnreachable)
     }
 
     /// Transfers leadership if this leader's disk is stalled or no quorum can connect to it.
     /// Returns `QuorumStalled` if stalled followers prevent commits.
-    fn check_as_leader(&mut self, table: &mut ContactTable, metrics: &Metrics) -> Option<Problem> {
+    fn check_as_leader(&mut self, table: &mut ContactTable, metrics: &Metrics) -> Option<Impairment> {
         let membership = metrics.membership_config.membership();
         let others = membership.voter_ids().filter(|id| *id != metrics.id);
         let cluster = Cluster {
@@ -343,14 +343,14 @@ impl Monitor {
         let writing_voters = cluster.writing_within(LONG_STALL_FACTOR * self.election_ms);
         let has_stalled_voter = writing_voters < cluster.voters.len();
         let can_commit = writing_voters + 1 >= cluster.quorum;
-        (has_stalled_voter && !can_commit).then_some(Problem::QuorumStalled)
+        (has_stalled_voter && !can_commit).then_some(Impairment::QuorumStalled)
     }
 
     /// Returns the voter to hand over to and the reason, or `None` if this member should keep
     /// leading. A handover for network reasons suspends further ones for [`RETRY_TICKS`].
     fn successor(&mut self, cluster: &Cluster) -> Option<(u64, String)> {
         if let Some(disk) = self.stalled {
-            return Some((cluster.successor_for_disk(disk)?, Problem::DiskStalled(disk).to_string()));
+            return Some((cluster.successor_for_disk(disk)?, Impairment::DiskStalled(disk).to_string()));
         }
 
         let successor = cluster.successor_for_network().filter(|_| self.retry_ticks == 0)?;

@@ -22,7 +22,7 @@ impl MembersService {
 #[tonic::async_trait]
 impl Members for MembersService {
     async fn probe(&self, _: Request<ProbeRequest>) -> Result<Response<ProbeResponse>, Status> {
-        let is_healthy = !*self.stopping.borrow() && self.consensus.health().borrow().problem.is_none();
+        let is_healthy = !*self.stopping.borrow() && self.consensus.health().borrow().impairment.is_none();
         let round_trip_us = self.consensus.leader_round_trip_us().filter(|_| is_healthy);
         Ok(Response::new(ProbeResponse {
             ready: round_trip_us.is_some(),

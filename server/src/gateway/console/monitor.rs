@@ -14,7 +14,7 @@ use crate::metrics::Grpc;
 use crate::node::{DatabaseSize, Members, Node};
 use crate::peers::Peers;
 use crate::problems::Problems;
-use crate::raft::{Consensus, Problem, View};
+use crate::raft::{Consensus, Impairment, View};
 use crate::runtime::clock::Clock;
 
 /// Precision of the times of revisions.
@@ -143,7 +143,7 @@ impl Monitor {
 
         // The console has its own message for a missing leader.
         let problem =
-            self.consensus.health().borrow().problem.filter(|problem| *problem != Problem::NoLeader);
+            self.consensus.health().borrow().impairment.filter(|problem| *problem != Impairment::NoLeader);
         let leaderless_since = self.activity.lock().leaderless_since();
         let leader = self.leader();
 

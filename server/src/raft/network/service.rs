@@ -27,7 +27,7 @@ use crate::peers::{Accepted, Peers, Purpose};
 use crate::raft::failure_detector::FailureDetector;
 use crate::raft::snapshot::{self, Data, Meta, ReceivedState, Snapshot, StateLoader};
 use crate::raft::types::{CommittedLeaderId, LeaderTerm, TypeConfig, Vote};
-use crate::raft::{Problem, Raft, View};
+use crate::raft::{Impairment, Raft, View};
 use crate::runtime::background::{Background, Priority};
 use crate::runtime::offload::Large;
 
@@ -347,7 +347,7 @@ impl Service {
     fn snapshot_failed(&self, error: io::Error) -> Status {
         let previous = self.inbound.contacts.lock().snapshot_error.replace(error.to_string());
         if previous != Some(error.to_string()) {
-            tracing::error!(%error, "{}", Problem::SnapshotFailed);
+            tracing::error!(%error, "{}", Impairment::SnapshotFailed);
         }
 
         let code = if error.kind() == io::ErrorKind::InvalidData {
