@@ -57,7 +57,7 @@ mod sweeper;
 mod token_clock;
 mod tracking;
 mod watches;
-mod write_turns;
+mod write_queues;
 mod writer;
 
 use std::sync::Arc;
@@ -111,7 +111,7 @@ use listeners::ApplyListeners;
 use quota::WhenFull;
 use reconciler::{Recipe, Recipes, Reconciler};
 use token_clock::TokenClock;
-use write_turns::WriteTurns;
+use write_queues::WriteQueues;
 
 /// Configuration of a node.
 pub struct Settings {
@@ -226,7 +226,7 @@ pub struct Node {
     pub meters: Arc<Meters>,
     pub readiness: Readiness,
     token_clock: Arc<TokenClock>,
-    write_turns: Arc<WriteTurns>,
+    write_queues: Arc<WriteQueues>,
     tasks: JoinSet<()>,
 }
 
@@ -284,7 +284,7 @@ impl Node {
 
         let mut node = Node {
             token_clock: new_token_clock(&settings, &compactor, &members),
-            write_turns: WriteTurns::new(clock.clone()),
+            write_queues: WriteQueues::new(clock.clone()),
             members,
             levels: Levels::new(view.clone(), peers.clone(), settings.feature_level_max),
             quota: new_quota(&settings, &compactor, &sweeper),
@@ -401,7 +401,7 @@ impl Node {
             authorizer: self.authorizer(),
             forfeitures: renewal::Forfeitures::default(),
             token_clock: self.token_clock.clone(),
-            write_turns: self.write_turns.clone(),
+            write_queues: self.write_queues.clone(),
             cluster_id: self.peers.cluster().0,
         }))
     }
@@ -486,7 +486,7 @@ fn new_token_clock(settings: &Settings, compactor: &Compactor, members: &Members
         members: members.clone(),
         leadership: compactor.consensus.leadership(),
         skip: settings.revision_skip,
-        turn: Semaphore::new(1),
+        raising: Semaphore::new(1),
     })
 }
 

@@ -15,7 +15,7 @@
 //! | `threads`          | serves connections on several threads                        |
 //! | `requests`         | runs a connection's requests in its own task                 |
 //! | `intake`           | charges the headers and unread bytes of HTTP/2 requests      |
-//! | `turns`            | limits the time for which a connection keeps its thread      |
+//! | `time_slices`      | limits the time for which a connection keeps its thread      |
 //! | `deadline`         | ends a call whose `grpc-timeout` has passed                  |
 //! | `services`         | passes a gRPC call to the service that it names              |
 //! | `staged`           | responds on a port before its services exist                 |
@@ -35,9 +35,9 @@ mod services;
 mod socket;
 mod staged;
 mod threads;
+mod time_slices;
 pub mod tls;
 pub mod traffic;
-mod turns;
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -73,11 +73,11 @@ pub use services::{ServiceEntry, Services};
 pub use socket::{ClientListener, ClientSocket, ClientStream, ReleasedSocket};
 pub use staged::Staged;
 pub use threads::ServingThreads;
-pub use turns::{Paced, is_over as is_turn_over};
-use turns::{Remote, in_turns};
+pub use time_slices::{Paced, is_over as is_time_slice_over};
+use time_slices::{Remote, in_time_slices};
 
 /// Number of connections that are accepted before other tasks run.
-const ACCEPTS_PER_TURN: u64 = 32;
+const ACCEPTS_PER_YIELD: u64 = 32;
 /// Maximum size of one read from a connection that may use HTTP/1. The library doubles its buffer
 /// whenever a read fills it, up to 400 KiB, and keeps it outside the request budget.
 const HTTP1_READ_BYTES_MAX: usize = 24 << 10;
@@ -124,7 +124,7 @@ pub async fn serve<O, C, S, B>(
         let mut incoming = pin!(incoming);
         let mut shutdown = pin!(shutdown);
         for accepted in 1_u64.. {
-            if accepted.is_multiple_of(ACCEPTS_PER_TURN) {
+            if accepted.is_multiple_of(ACCEPTS_PER_YIELD) {
                 tokio::task::yield_now().await;
             }
 
@@ -149,7 +149,7 @@ pub async fn serve<O, C, S, B>(
                         Some(origin) => {
                             run_client(origin.connection.address, limits.request_budget.clone(), served).await
                         }
-                        None => in_turns(Remote::Member, served.as_mut()).await,
+                        None => in_time_slices(Remote::Member, served.as_mut()).await,
                     }
                 }
             });
@@ -168,12 +168,13 @@ pub async fn run_client(
     request_budget: Option<RequestBudget>,
     mut connection: Pin<Box<impl Future>>,
 ) {
-    Client::serve(address, request_budget, in_turns(Remote::Client, connection.as_mut())).await;
+    Client::serve(address, request_budget, in_time_slices(Remote::Client, connection.as_mut())).await;
 }
 
 /// Returns `work` as a second task of the current client, which yields like its connection.
 pub fn beside_client(work: impl Future) -> impl Future<Output = ()> {
-    Client::current().scope(async { in_turns(Remote::Client, pin!(tokio::task::unconstrained(work))).await })
+    Client::current()
+        .scope(async { in_time_slices(Remote::Client, pin!(tokio::task::unconstrained(work))).await })
 }
 
 /// Serves HTTP on one connection, with all its requests in the current task. Shuts the connection

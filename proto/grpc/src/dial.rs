@@ -59,17 +59,19 @@ impl<T: Clone + PartialEq + Send + 'static> Resolved<T> {
     pub async fn refresh(&self, lookup: impl FnOnce() -> Lookup<T>) -> io::Result<Vec<T>> {
         *self.requested.lock() = Some(Instant::now());
         let is_first = self.known().is_empty();
-        let turn = self.looking_up.clone();
-        let turn = if is_first { Some(turn.lock_owned().await) } else { turn.try_lock_owned().ok() };
+        let mutex = self.looking_up.clone();
+        let guard = if is_first { Some(mutex.lock_owned().await) } else { mutex.try_lock_owned().ok() };
 
-        // A caller that has waited for its turn may use the result of its predecessor.
+        // A caller that has waited for the mutex may use the result of its predecessor.
         let has_result = !self.known().is_empty();
-        let Some(turn) = turn.filter(|_| !(is_first && has_result)) else { return Ok(self.known().clone()) };
+        let Some(guard) = guard.filter(|_| !(is_first && has_result)) else {
+            return Ok(self.known().clone());
+        };
 
         let resolved = self.clone();
         let lookup = lookup();
         let task = tokio::spawn(async move {
-            let _turn = turn;
+            let _guard = guard;
             resolved.store(lookup.await)
         });
         let result = if has_result { timeout(LOOKUP_WAIT, task).await.ok() } else { Some(task.await) };

@@ -95,7 +95,7 @@ impl Throttle {
         let is_repeated_failure =
             self.verdicts.get(&attempt.password).is_some_and(|known| known.get() == Some(&false));
         if !is_repeated_failure
-            && timeout(WAIT_MAX, self.check_in_turn(attempt, compare))
+            && timeout(WAIT_MAX, self.check_queued(attempt, compare))
                 .await
                 .map_err(|_| PasswordError::Busy)??
         {
@@ -108,7 +108,7 @@ impl Throttle {
         Ok(false)
     }
 
-    async fn check_in_turn<F>(
+    async fn check_queued<F>(
         &self,
         attempt: Attempt,
         compare: impl FnOnce(Verdict) -> F,
@@ -135,7 +135,7 @@ impl Throttle {
         let is_correct = match verdict.value().get() {
             Some(is_correct) => *is_correct,
             None => {
-                let _turn = self.comparing.get_with(address, Arc::default).lock_owned().await;
+                let _guard = self.comparing.get_with(address, Arc::default).lock_owned().await;
                 compare(verdict.into_value()).await?
             }
         };

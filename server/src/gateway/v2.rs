@@ -1,4 +1,4 @@
-//! etcd's v2 API. The tree itself is the recipe `tenure_recipes::v2`.
+//! etcd's v2 API. The tree itself is in the crate `tenure_v2`.
 //!
 //! | file      | content                                              |
 //! |-----------|------------------------------------------------------|
@@ -46,11 +46,11 @@ pub struct V2 {
     leadership: watch::Receiver<Leadership>,
     applied: watch::Receiver<u64>,
     writes: Semaphore,
-    /// Writes that depend on a node's state take turns by its path, because they would conflict.
+    /// Writes that depend on a node's state run one at a time for each path, because they would conflict.
     dependent_writes: [Semaphore; WRITES_MAX],
-    /// In-order keys take turns, because concurrent ones would choose the same name.
+    /// In-order keys are written one at a time, because concurrent ones would choose the same name.
     in_order_writes: Semaphore,
-    /// Large reads take turns, because they reach the response budget only once they are built.
+    /// Large reads run one at a time, because they reach the response budget only once they are built.
     large_reads: Semaphore,
     /// The Unix minute of the latest warning that the API is disabled.
     warned_minute: AtomicI64,

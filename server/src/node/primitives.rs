@@ -29,7 +29,7 @@ use super::reader::Reader;
 use super::renewal::Forfeitures;
 use super::token_clock::TokenClock;
 use super::watches::{Next, WatchStream, Watches};
-use super::write_turns::WriteTurns;
+use super::write_queues::WriteQueues;
 use super::writer::Writer;
 use crate::raft::{Leadership, Unavailable, View};
 use crate::runtime::clock::Clock;
@@ -66,7 +66,7 @@ pub(super) struct Handles {
     pub(super) authorizer: Authorizer,
     pub(super) forfeitures: Forfeitures,
     pub(super) token_clock: Arc<TokenClock>,
-    pub(super) write_turns: Arc<WriteTurns>,
+    pub(super) write_queues: Arc<WriteQueues>,
     pub(super) cluster_id: u64,
 }
 
@@ -104,7 +104,7 @@ impl Primitives for LocalStore {
     }
 
     async fn take_turn(&self, key: &Bytes, may_overlap: bool) -> Result<Option<Box<dyn Turn>>, Failure> {
-        self.node.write_turns.take(key, may_overlap).await.map(Some)
+        self.node.write_queues.acquire(key, may_overlap).await.map(Some)
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Failure> {

@@ -99,7 +99,7 @@ impl Quota {
         self.when_full.is_some()
     }
 
-    /// Waits for a turn among the puts in flight, and then does [`Quota::check_space`] for the puts
+    /// Waits for room among the puts in flight, and then does [`Quota::check_space`] for the puts
     /// of a client's command. The caller must hold the permit until the command is applied.
     pub async fn reserve(&self, command: &Command) -> Result<SemaphorePermit<'_>, Error> {
         let bytes = match &command.operation {
@@ -114,9 +114,9 @@ impl Quota {
         let permit = match in_flight.try_acquire_many(permits) {
             Ok(permit) => permit,
             Err(_) => {
-                let turn = tokio::time::timeout(self.writer.timeout(), in_flight.acquire_many(permits));
+                let acquire = tokio::time::timeout(self.writer.timeout(), in_flight.acquire_many(permits));
                 // Boxed, to keep the future of every put small.
-                Box::pin(turn).await.ok().and_then(Result::ok).ok_or(Unavailable::Busy)?
+                Box::pin(acquire).await.ok().and_then(Result::ok).ok_or(Unavailable::Busy)?
             }
         };
 

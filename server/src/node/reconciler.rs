@@ -44,9 +44,9 @@ pub type Recipes = &'static [Recipe];
 const PREFIX: &[u8] = b"/_tenure/";
 /// Maximum number of items reconciled at the same time.
 const IN_FLIGHT_MAX: usize = 32;
-/// Maximum number of events that are examined on the runtime thread between two turns, and the
+/// Maximum number of events that are examined on the runtime thread between two yields, and the
 /// number of events that cost as much as an item.
-const EVENTS_PER_TURN: usize = 512;
+const EVENTS_PER_YIELD: usize = 512;
 const EVENTS_PER_ITEM: usize = 32;
 /// Maximum number of waiting sets of items. Beyond it, all keys are checked again.
 const BACKLOG_MAX: usize = 4_096;
@@ -163,7 +163,7 @@ impl Reconciler {
                     }
                 }
                 next = stream.next() => match next {
-                    Ok(Next::Events(delivery)) if delivery.count() <= EVENTS_PER_TURN => {
+                    Ok(Next::Events(delivery)) if delivery.count() <= EVENTS_PER_YIELD => {
                         work_since_yield += delivery.count();
                         queue.recent.extend(self.items_for_delivery(&delivery).0);
                     }
@@ -180,7 +180,7 @@ impl Reconciler {
             }
 
             // A plain yield suffices: this is a single task, so it need not queue behind bulk jobs.
-            if work_since_yield >= EVENTS_PER_TURN {
+            if work_since_yield >= EVENTS_PER_YIELD {
                 work_since_yield = 0;
                 tokio::task::yield_now().await;
             }

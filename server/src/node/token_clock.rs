@@ -31,7 +31,7 @@ pub struct TokenClock {
     pub leadership: watch::Receiver<Leadership>,
     pub skip: Skip,
     /// Has one permit, so that concurrent grants share a raise.
-    pub turn: Semaphore,
+    pub raising: Semaphore,
 }
 
 impl TokenClock {
@@ -55,7 +55,7 @@ impl TokenClock {
     }
 
     async fn raise(&self) -> Result<(), Error> {
-        let _turn = self.turn.acquire().await;
+        let _permit = self.raising.acquire().await;
         if !self.is_due() {
             return Ok(());
         }

@@ -18,7 +18,7 @@ use super::primitives::LocalStore;
 use super::reconciler::{self, Recipe};
 use crate::raft::Unavailable;
 
-/// Number of keys that are read before other tasks get a turn.
+/// Number of keys that are read before other tasks run.
 const KEYS_PER_YIELD: usize = 256;
 /// Time that a renewal's report waits for apply to catch up, before it falls back to waiting only
 /// for the entries that concern its sessions.

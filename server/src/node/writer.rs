@@ -95,7 +95,7 @@ impl Writer {
             }
 
             // A task, because a caller that is not polled, such as a stream that its client does not
-            // read, would keep its turn. Dropping the set cancels the task.
+            // read, would keep its permit. Dropping the set cancels the task.
             let mut task = JoinSet::new();
             task.spawn(self.clone().propose_large(proposal, admitted));
             task.join_next().await.and_then(Result::ok).ok_or(Unavailable::Stopped)?

@@ -240,17 +240,17 @@ async fn campaign(raft: &Raft, peers: &Peers, leader_vote: Vote) {
     let voters: Vec<u64> = raft.voter_ids().filter(|id| *id != leader_vote.leader_id.node_id).collect();
     let Some(rank) = voters.iter().position(|id| *id == local_id) else { return };
 
-    let turn = peers.response_timeout() / STAGGER_DIVISOR;
-    let first_delay = peers.response_timeout() / DETECTION_DIVISOR + turn * rank as u32;
-    let period = turn * voters.len() as u32;
-    let turns = stream::unfold(first_delay, |delay| async move {
+    let stagger = peers.response_timeout() / STAGGER_DIVISOR;
+    let first_delay = peers.response_timeout() / DETECTION_DIVISOR + stagger * rank as u32;
+    let period = stagger * voters.len() as u32;
+    let starts = stream::unfold(first_delay, |delay| async move {
         sleep(delay).await;
         Some(((), period))
     });
 
     // Rounds overlap, so that neither a distant nor a hung voter delays the next one.
     let rounds =
-        turns.map(|()| wins_pre_vote(raft, peers, leader_vote)).buffer_unordered(STAGGER_DIVISOR as usize);
+        starts.map(|()| wins_pre_vote(raft, peers, leader_vote)).buffer_unordered(STAGGER_DIVISOR as usize);
     rounds.any(ready).await;
 
     // Submit a transfer on the leader's behalf, which openraft ignores if the vote has changed.

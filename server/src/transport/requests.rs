@@ -1,10 +1,10 @@
 //! Runs the requests of an HTTP/2 connection in the connection's own task. A task of its own for
 //! each request would cost as much as reading and serving a small one.
 //!
-//! The requests run without tokio's cooperative budget. Time bounds a connection's turn instead:
-//! once [`turns::is_over`] (after a millisecond), the loop in [`RequestExecutor::drive`] stops at
+//! The requests run without tokio's cooperative budget. A connection has a time slice instead: once
+//! [`time_slices::is_over`] (after a millisecond), the loop in [`RequestExecutor::drive`] stops at
 //! the next request that completes, and pending requests wake themselves, which makes
-//! `FuturesUnordered` yield. Sockets and bodies pause too ([`turns::Paced`]). A turn therefore
+//! `FuturesUnordered` yield. Sockets and bodies pause too ([`time_slices::Paced`]). A slice therefore
 //! lasts a millisecond plus a few polls of requests. Nothing interrupts a single poll, so a handler
 //! must split long work into steps or move it to a blocking thread.
 
@@ -21,7 +21,7 @@ use hyper::rt::Executor;
 use parking_lot::Mutex;
 use tokio::task::unconstrained;
 
-use super::turns;
+use super::time_slices;
 
 struct Request(Pin<Box<dyn Future<Output = ()> + Send>>);
 
@@ -31,7 +31,7 @@ impl Future for Request {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
         let poll = self.0.as_mut().poll(context);
         // Waking here makes `FuturesUnordered` yield instead of polling all remaining requests.
-        if poll.is_pending() && turns::is_over() {
+        if poll.is_pending() && time_slices::is_over() {
             context.waker().wake_by_ref();
         }
         poll
@@ -78,11 +78,11 @@ impl RequestExecutor {
         let mut running = FuturesUnordered::new();
 
         // Disable tokio's cooperative budget, which all requests in this task would have to share.
-        // The time limit of `turns::is_over` ensures fairness instead.
+        // The time limit of `time_slices::is_over` ensures fairness instead.
         let mut requests = pin!(unconstrained(poll_fn(|context| {
             running.extend(std::mem::take(&mut *self.incoming.lock()));
             while let Poll::Ready(Some(())) = running.poll_next_unpin(context) {
-                if turns::is_over() {
+                if time_slices::is_over() {
                     context.waker().wake_by_ref();
                     break;
                 }

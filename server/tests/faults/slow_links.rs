@@ -20,7 +20,7 @@ async fn member_catches_up_from_one_snapshot() {
 }
 
 async fn count_snapshots_to_catch_up(flags: &[&str]) -> usize {
-    let _turn = ONE_AT_A_TIME.lock().await;
+    let _guard = ONE_AT_A_TIME.lock().await;
     let network = Network::new(3).unwrap();
     let mut cluster = Cluster::configured(3, |member, launch| {
         launch.host = network.address(member);

@@ -92,7 +92,7 @@ fn wait_for_size(dir: &Path, mib_max: u64) {
 
 #[tokio::test]
 async fn defragment_returns_when_the_files_are_gone() {
-    let _turn = ONE_AT_A_TIME.lock().await;
+    let _guard = ONE_AT_A_TIME.lock().await;
     let mut server = Server::start();
     let mut writer = Writer::connect(&server).await;
     writer.write(20).await;
@@ -112,7 +112,7 @@ async fn defragment_returns_when_the_files_are_gone() {
 #[tokio::test]
 #[ignore = "takes too long for the default run"]
 async fn disk_use_follows_the_data_without_an_operator() {
-    let _turn = ONE_AT_A_TIME.lock().await;
+    let _guard = ONE_AT_A_TIME.lock().await;
     let server = Server::start();
     let store = server.launch.data_dir.join("state");
     let mut writer = Writer::connect(&server).await;
@@ -134,7 +134,7 @@ async fn disk_use_follows_the_data_without_an_operator() {
 #[tokio::test]
 #[ignore = "needs root and the tools that server/tests/faults/setup.sh installs"]
 async fn nearly_full_disk_is_reported_and_freed_by_a_compaction() {
-    let _turn = ONE_AT_A_TIME.lock().await;
+    let _guard = ONE_AT_A_TIME.lock().await;
     let home = tempfile::tempdir().unwrap();
     let volume = Volume::new(home.path()).unwrap();
     let mut server = start_with_store_on(&volume, home.path());
@@ -172,7 +172,7 @@ async fn nearly_full_disk_is_reported_and_freed_by_a_compaction() {
 #[tokio::test]
 #[ignore = "needs root and the tools that server/tests/faults/setup.sh installs"]
 async fn follower_with_a_hung_disk_does_not_fill_the_log_of_the_leader() {
-    let _turn = ONE_AT_A_TIME.lock().await;
+    let _guard = ONE_AT_A_TIME.lock().await;
     let home = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::prepared(3, &["--snapshot-catchup-bytes=1MiB", "--log-segment-bytes=8MiB"]);
     // Dropped before the cluster, because a process that waits for a stalled disk cannot be killed.
@@ -203,7 +203,7 @@ async fn follower_with_a_hung_disk_does_not_fill_the_log_of_the_leader() {
 #[tokio::test]
 #[ignore = "needs root and the tools that server/tests/faults/setup.sh installs"]
 async fn member_exits_when_its_store_fails_without_further_writes() {
-    let _turn = ONE_AT_A_TIME.lock().await;
+    let _guard = ONE_AT_A_TIME.lock().await;
     let home = tempfile::tempdir().unwrap();
     let volume = Volume::new(home.path()).unwrap();
     let mut server = start_with_store_on(&volume, home.path());
@@ -224,7 +224,7 @@ async fn member_exits_when_its_store_fails_without_further_writes() {
 #[tokio::test]
 #[ignore = "needs root and the tools that server/tests/faults/setup.sh installs"]
 async fn leader_exits_when_its_log_is_full() {
-    let _turn = ONE_AT_A_TIME.lock().await;
+    let _guard = ONE_AT_A_TIME.lock().await;
     let home = tempfile::tempdir().unwrap();
     let volume = Volume::new(home.path()).unwrap();
     let mut server = Server::start_with(&[&format!("--wal-dir={}", volume.path().join("wal").display())]);

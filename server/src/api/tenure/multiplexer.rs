@@ -177,7 +177,7 @@ impl Calls {
             }
 
             // Yield if a burst of requests has used up the connection's time slice.
-            if transport::is_turn_over() {
+            if transport::is_time_slice_over() {
                 context.waker().wake_by_ref();
                 return Poll::Pending;
             }

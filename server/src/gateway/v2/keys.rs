@@ -152,7 +152,7 @@ impl Caller {
         let build = || async {
             let (index, text) = match read(SMALL_READ_BYTES).await {
                 Err(v2::Error::TooLarge) => {
-                    let _turn = self.shared.v2.large_reads.acquire().await;
+                    let _permit = self.shared.v2.large_reads.acquire().await;
                     // The nodes and their text are in memory together.
                     read(budget.bytes_max() / 2).await?
                 }
@@ -172,20 +172,20 @@ impl Caller {
 
     async fn write(&self, write: &Write, omits_nodes: bool) -> Result<Response<Body>, v2::Error> {
         let state = &self.shared.v2;
-        let turns = if write.in_order {
+        let semaphore = if write.in_order {
             &state.in_order_writes
         } else if write.action == Action::Set && !write.refresh {
             &state.writes
         } else {
             &state.dependent_writes[crc32c::crc32c(write.path.to_string().as_bytes()) as usize % WRITES_MAX]
         };
-        let turn = timeout(PATIENCE, turns.acquire())
+        let permit = timeout(PATIENCE, semaphore.acquire())
             .await
             .map_err(|_| Failure::Unavailable(Cause::Overloaded.into()))?;
 
         let store = &self.store;
         let event = v2::write(store, write, || store.next_lease_id(), store.unix_ms()).await?;
-        drop(turn);
+        drop(permit);
 
         let status = if event.prev_node.is_none() { StatusCode::CREATED } else { StatusCode::OK };
         let index = event.index;

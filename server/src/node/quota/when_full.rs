@@ -34,7 +34,7 @@ pub struct WhenFull {
     quota_bytes: u64,
     compactions: Counter,
     /// Held during a step, so that concurrent writes share one compaction.
-    turn: Mutex<()>,
+    stepping: Mutex<()>,
 }
 
 /// The space that is needed.
@@ -59,7 +59,7 @@ enum Step {
 
 impl WhenFull {
     pub fn new(compactor: Compactor, sweeper: Sweeper, quota_bytes: u64, compactions: Counter) -> WhenFull {
-        WhenFull { compactor, sweeper, quota_bytes, compactions, turn: Mutex::new(()) }
+        WhenFull { compactor, sweeper, quota_bytes, compactions, stepping: Mutex::new(()) }
     }
 
     /// Runs the task that keeps the reserve free, and clears alarms.
@@ -97,7 +97,7 @@ impl WhenFull {
 
     /// Takes the next step towards `need`, and returns it.
     async fn step(&self, need: Need) -> Result<Step, Error> {
-        let _turn = self.turn.lock().await;
+        let _guard = self.stepping.lock().await;
         let swept = self.sweeper.progress();
         let step = self.plan(&self.compactor.view.machine(), swept, need);
 

@@ -1,4 +1,4 @@
-//! Applies entries in turns of bounded work. Small entries share one hold of the machine's lock and
+//! Applies entries in batches of bounded work. Small entries share one hold of the machine's lock and
 //! one write to the store. A large one runs alone, in steps, and becomes visible at its end. So does
 //! one that needs a record from the disk, which is loaded between two steps.
 

@@ -134,7 +134,7 @@ async fn late_member_joins_the_restored_cluster_of_version_0_2() {
         [Ipv4Addr::new(127, 0, 2, 1), Ipv4Addr::new(127, 0, 2, 2), Ipv4Addr::new(127, 0, 2, 3)];
 
     // The data fixes the peer URLs, so concurrent runs of this test take turns.
-    let _turn = eventually("the peer URLs", TIMEOUT, || TcpListener::bind((HOSTS[0], PEER_PORT + 1)).ok());
+    let _guard = eventually("the peer URLs", TIMEOUT, || TcpListener::bind((HOSTS[0], PEER_PORT + 1)).ok());
     let home = unpack("restored.tar.gz");
     let mut cluster = Cluster::configured(3, |number, launch| {
         launch.data_dir = home.path().join(&launch.name);

@@ -1,7 +1,7 @@
 //! Limits the time for which one connection keeps its thread.
 //!
-//! The HTTP library works for as long as a socket or a body is ready. So once a turn is over, these
-//! report that they are not ([`Paced`]), and the task lets the runtime poll other sockets and
+//! The HTTP library works for as long as a socket or a body is ready. So once a time slice is over,
+//! these report that they are not ([`Paced`]), and the task lets the runtime poll other sockets and
 //! timers.
 
 use std::cell::Cell;
@@ -20,19 +20,19 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use crate::metrics::Stopwatch;
 use crate::runtime::{bulk, simulation};
 
-const TURN: Duration = Duration::from_millis(1);
-/// Number of full turns in a row after which a client's connection queues with bulk work. A single
+const SLICE: Duration = Duration::from_millis(1);
+/// Number of full slices in a row after which a client's connection queues with bulk work. A single
 /// one may only mean that the kernel has preempted the thread.
-const FULL_TURNS_MAX: usize = 3;
-/// Bytes that pass in every turn, even if it is over, so that no direction starves. Writing is
+const FULL_SLICES_MAX: usize = 3;
+/// Bytes that pass in every slice, even if it is over, so that no direction starves. Writing is
 /// cheap and frees memory, whereas reading brings more work.
 const READ_BYTES_MIN: usize = 4 << 10;
 const WRITE_BYTES_MIN: usize = 256 << 10;
 
 thread_local! {
-    /// The start of the current turn; `None` outside of a connection's task.
-    static TURN_START: Cell<Option<Stopwatch>> = const { Cell::new(None) };
-    static TURN_NUMBER: Cell<u64> = const { Cell::new(0) };
+    /// The start of the current slice; `None` outside of a connection's task.
+    static SLICE_START: Cell<Option<Stopwatch>> = const { Cell::new(None) };
+    static SLICE_NUMBER: Cell<u64> = const { Cell::new(0) };
 }
 
 /// The other end of a connection.
@@ -43,33 +43,33 @@ pub enum Remote {
     Member,
 }
 
-/// Returns true if the connection being polled has used up its time slice ([`TURN`]).
+/// Returns true if the connection being polled has used up its time slice ([`SLICE`]).
 pub fn is_over() -> bool {
-    TURN_START.get().is_some_and(|start| start.elapsed() >= TURN)
+    SLICE_START.get().is_some_and(|start| start.elapsed() >= SLICE)
 }
 
 /// Drives a connection to completion, yielding after each poll that uses up a time slice
-/// ([`TURN`]). A client that uses up several slices in a row is scheduled as bulk work.
-pub async fn in_turns(remote: Remote, mut connection: Pin<&mut impl Future>) {
-    let mut full_turns = 0;
+/// ([`SLICE`]). A client that uses up several slices in a row is scheduled as bulk work.
+pub async fn in_time_slices(remote: Remote, mut connection: Pin<&mut impl Future>) {
+    let mut full_slices = 0;
     loop {
         // Completes when the connection has ended or has used up a time slice.
         let time_slice = poll_fn(|context| {
             // A simulation must not depend on the machine's speed.
-            TURN_START.set((!simulation::is_active()).then(Stopwatch::start));
-            TURN_NUMBER.set(TURN_NUMBER.get() + 1);
+            SLICE_START.set((!simulation::is_active()).then(Stopwatch::start));
+            SLICE_NUMBER.set(SLICE_NUMBER.get() + 1);
             let has_ended = connection.as_mut().poll(context).is_ready();
-            full_turns = if is_over() { full_turns + 1 } else { 0 };
-            TURN_START.set(None);
+            full_slices = if is_over() { full_slices + 1 } else { 0 };
+            SLICE_START.set(None);
 
-            if has_ended || full_turns > 0 { Poll::Ready(has_ended) } else { Poll::Pending }
+            if has_ended || full_slices > 0 { Poll::Ready(has_ended) } else { Poll::Pending }
         });
         let has_ended = time_slice.await;
         if has_ended {
             return;
         }
 
-        if remote == Remote::Client && full_turns >= FULL_TURNS_MAX {
+        if remote == Remote::Client && full_slices >= FULL_SLICES_MAX {
             bulk::turn().await;
         } else {
             // `FuturesUnordered` gives the yield its own waker, so other wake-ups cannot cut it
@@ -79,7 +79,7 @@ pub async fn in_turns(remote: Remote, mut connection: Pin<&mut impl Future>) {
     }
 }
 
-/// A socket or a body that pauses when the turn is over.
+/// A socket or a body that pauses when the slice is over.
 pub struct Paced<T> {
     inner: T,
     read: Progress,
@@ -87,10 +87,10 @@ pub struct Paced<T> {
     read_bytes_max: usize,
 }
 
-/// The bytes that have passed in one turn.
+/// The bytes that have passed in one slice.
 #[derive(Default)]
 struct Progress {
-    turn: u64,
+    slice: u64,
     bytes: usize,
 }
 
@@ -98,8 +98,8 @@ impl Progress {
     /// Yields if the time slice is used up and at least `bytes_min` bytes were transferred in it.
     fn poll_proceed(&mut self, bytes_min: usize, context: &Context<'_>) -> Poll<()> {
         // The byte count restarts with each time slice.
-        if self.turn != TURN_NUMBER.get() {
-            *self = Progress { turn: TURN_NUMBER.get(), bytes: 0 };
+        if self.slice != SLICE_NUMBER.get() {
+            *self = Progress { slice: SLICE_NUMBER.get(), bytes: 0 };
         }
         if self.bytes < bytes_min || !is_over() {
             return Poll::Ready(());
@@ -206,7 +206,7 @@ mod tests {
         static STEPS: Cell<usize> = const { Cell::new(0) };
     }
 
-    fn use_up_turn() {
+    fn use_up_slice() {
         while !is_over() {}
         STEPS.set(STEPS.get() + 1);
     }
@@ -214,7 +214,7 @@ mod tests {
     /// Runs a connection until it has made 50 steps, and checks that other tasks run in between.
     async fn assert_yields(remote: Remote, connection: impl Future + Send + 'static) {
         STEPS.set(0);
-        tokio::spawn(async move { in_turns(remote, pin!(connection)).await });
+        tokio::spawn(async move { in_time_slices(remote, pin!(connection)).await });
 
         while STEPS.get() < 50 {
             let before = STEPS.get();
@@ -229,7 +229,7 @@ mod tests {
             let requests = RequestExecutor::default();
             for _ in 0..50 {
                 requests.execute(async move {
-                    use_up_turn();
+                    use_up_slice();
                     if !requests_end {
                         std::future::pending::<()>().await;
                     }
@@ -249,7 +249,7 @@ mod tests {
                 let transferred =
                     if step < 25 { socket.read(&mut buffer).await } else { socket.write(&buffer).await };
                 assert_eq!(transferred.unwrap(), WRITE_BYTES_MIN);
-                use_up_turn();
+                use_up_slice();
             }
         };
 
