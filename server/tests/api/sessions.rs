@@ -21,6 +21,10 @@ use tonic::{Code, Request, Status};
 use tonic_types::StatusExt;
 
 const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
+const HOLDER_KEY: &str = "holder";
+/// Acquisition ids. A renewal can report a revocation only if the acquisition has one.
+const UNTRACKED: i64 = 0;
+const TRACKED: i64 = 1;
 
 struct Client {
     kv: KvClient<Channel>,
@@ -421,59 +425,70 @@ async fn reserved_keys_are_read_only_for_clients() {
     assert_eq!(client.keys("\0", "\0").await, [ended]);
 }
 
-#[tokio::test]
-async fn renewal_that_cannot_report_a_revocation_ends_the_session() {
+/// Breaks the lock of a new session, and checks that the next renewal ends the session. `renew` gets
+/// the session's id, and returns whether the session is alive.
+async fn assert_break_ends_session(acquisition_id: i64, renew: impl AsyncFn(&mut Client, i64) -> bool) {
     let server = Server::start();
     let mut client = Client::connect(&server).await;
     let mut locks = LocksClient::connect(server.endpoint()).await.unwrap();
+    let session_id = client.open(HOLDER_KEY).await.id;
+    let acquire = AcquireLockRequest {
+        locks: vec![LockSpec { name: "lock".into(), ..LockSpec::default() }],
+        session_id,
+        owner_id: "o".into(),
+        acquisition_id,
+        ..Default::default()
+    };
+    let token = locks.acquire(acquire).await.unwrap().into_inner().grants[0].token;
+    assert!(renew(&mut client, session_id).await);
 
-    for (name, acquisition_id) in [("beat", 0), ("beat", 1), ("report", 0), ("etcd", 1), ("open", 1)] {
-        let key = format!("{name}-{acquisition_id}");
-        let session_id = client.open(&key).await.id;
-        let locks_of_key = vec![LockSpec { name: key.clone(), ..LockSpec::default() }];
-        let acquire = AcquireLockRequest {
-            locks: locks_of_key,
-            session_id,
-            owner_id: "o".into(),
-            acquisition_id,
-            ..Default::default()
-        };
-        let token = locks.acquire(acquire).await.unwrap().into_inner().grants[0].token;
+    locks.r#break(BreakLockRequest { name: "lock".into(), token, ..Default::default() }).await.unwrap();
+    assert!(!renew(&mut client, session_id).await);
 
-        let mut renews = async || match name {
-            "etcd" => {
-                let request = futures::stream::iter([LeaseKeepAliveRequest { id: session_id }]);
-                let mut responses = client.lease.lease_keep_alive(request).await.unwrap().into_inner();
-                responses.message().await.unwrap().unwrap().ttl > 0
+    let follow = FollowSessionRequest { session: session_id };
+    let mut reports = client.sessions.follow(follow).await.unwrap().into_inner();
+    let ended = async {
+        loop {
+            if let Some(ended) = reports.message().await.unwrap().unwrap().ended {
+                return ended;
             }
-            "open" => {
-                let request = OpenSessionRequest { ttl: 60, client_key: key.clone(), ..Default::default() };
-                client
-                    .sessions
-                    .open(request)
-                    .await
-                    .map_err(|error| assert_eq!(code_and_reason(&error).1, "SESSION_GONE"))
-                    .is_ok()
-            }
-            _ => {
-                let request =
-                    BeatRequest { sessions: vec![session_id], report: name == "report", known_revision: 0 };
-                client.sessions.beat(request).await.unwrap().into_inner().beats[0].ttl > 0
-            }
-        };
-        assert!(renews().await, "{key}");
-        locks.r#break(BreakLockRequest { name: key.clone(), token, ..Default::default() }).await.unwrap();
-        assert!(!renews().await, "{key}");
+        }
+    };
+    assert_eq!(tokio::time::timeout(TIMEOUT, ended).await.unwrap().how(), How::Killed);
+}
 
-        let follow = FollowSessionRequest { session: session_id };
-        let mut reports = client.sessions.follow(follow).await.unwrap().into_inner();
-        let ended = async {
-            loop {
-                if let Some(ended) = reports.message().await.unwrap().unwrap().ended {
-                    return ended;
-                }
-            }
-        };
-        assert_eq!(tokio::time::timeout(TIMEOUT, ended).await.unwrap().how(), How::Killed);
-    }
+#[tokio::test]
+async fn beat_without_a_report_ends_a_session_whose_lock_was_broken() {
+    let beat = async |client: &mut Client, session| client.beat(vec![session]).await[0].ttl > 0;
+    assert_break_ends_session(UNTRACKED, beat).await;
+    assert_break_ends_session(TRACKED, beat).await;
+}
+
+#[tokio::test]
+async fn beat_with_a_report_ends_a_session_whose_untracked_lock_was_broken() {
+    assert_break_ends_session(UNTRACKED, async |client, session| {
+        let request = BeatRequest { sessions: vec![session], report: true, known_revision: 0 };
+        client.sessions.beat(request).await.unwrap().into_inner().beats[0].ttl > 0
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn keep_alive_ends_a_session_whose_lock_was_broken() {
+    assert_break_ends_session(TRACKED, async |client, id| {
+        let request = futures::stream::iter([LeaseKeepAliveRequest { id }]);
+        let mut responses = client.lease.lease_keep_alive(request).await.unwrap().into_inner();
+        responses.message().await.unwrap().unwrap().ttl > 0
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn repeated_open_ends_a_session_whose_lock_was_broken() {
+    assert_break_ends_session(TRACKED, async |client, _| {
+        let request = OpenSessionRequest { ttl: 60, client_key: HOLDER_KEY.into(), ..Default::default() };
+        let opened = client.sessions.open(request).await;
+        opened.inspect_err(|error| assert_eq!(code_and_reason(error).1, "SESSION_GONE")).is_ok()
+    })
+    .await;
 }

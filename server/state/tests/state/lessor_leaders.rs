@@ -165,17 +165,30 @@ impl Cluster {
 /// Duration of a leadership, and of the time without a leader before it, in milliseconds.
 type LeaderTerm = (u64, u64);
 
-/// Runs one leader after the other until the lease has ended; the last one stays. The holder renews
-/// the lease until `abandon_ms` and then disappears. With `killed`, each leader is restarted at the
-/// end of its leadership and loses its records. Returns three times: of the last renewal, of the
-/// lease's end, and of the last change of leader before that.
-fn run_until_expiry(
+/// A lease whose holder disappears while the leader changes.
+#[derive(Default)]
+struct Scenario<'a> {
     ttl_s: i64,
+    /// Time until which the holder renews the lease.
     abandon_ms: u64,
+    /// Time at which the first leadership ends.
     first_ms: u64,
-    terms: &[LeaderTerm],
+    /// The later leaderships. The last one does not end.
+    terms: &'a [LeaderTerm],
+    /// Each leader is restarted at the end of its leadership, and loses its records.
     killed: bool,
-) -> (Cluster, [u64; 3]) {
+}
+
+struct Expiry {
+    cluster: Cluster,
+    /// Times of the last renewal, of the lease's end, and of the last change of leader before that.
+    renewed: u64,
+    ended: u64,
+    elected: u64,
+}
+
+/// Runs one leader after the other until the lease has ended.
+fn run_until_expiry(Scenario { ttl_s, abandon_ms, first_ms, terms, killed }: Scenario<'_>) -> Expiry {
     let mut cluster = Cluster { killed, ..Cluster::with_lease_of(ttl_s) };
     let mut terms = terms.iter().copied().zip((0..3).cycle().skip(1));
     let mut term_end = first_ms;
@@ -212,8 +225,7 @@ fn run_until_expiry(
         cluster.tick();
     }
 
-    let ended = cluster.now;
-    (cluster, [renewed, ended, elected])
+    Expiry { ended: cluster.now, cluster, renewed, elected }
 }
 
 fn leader_terms() -> impl Strategy<Value = Vec<LeaderTerm>> {
@@ -232,7 +244,8 @@ proptest! {
         terms in leader_terms(),
         killed in any::<bool>(),
     ) {
-        let (_, [renewed, ended, elected]) = run_until_expiry(ttl_s, abandon_ms, first_ms, &terms, killed);
+        let scenario = Scenario { ttl_s, abandon_ms, first_ms, terms: &terms, killed };
+        let Expiry { renewed, ended, elected, .. } = run_until_expiry(scenario);
         let due = renewed + ttl_s as u64 * 1_000;
         prop_assert!(ended >= due, "ended after {ended} ms, due at {due}");
         prop_assert!(ended <= due.max(elected) + ELECTION_MS + SLACK_MS, "ended at {ended}, due at {due}, {elected}");
@@ -245,7 +258,8 @@ proptest! {
         first_ms in 0..100_000u64,
         terms in leader_terms(),
     ) {
-        let (cluster, _) = run_until_expiry(ttl_s, 0, first_ms, &terms, false);
+        let scenario = Scenario { ttl_s, first_ms, terms: &terms, ..Scenario::default() };
+        let Expiry { cluster, .. } = run_until_expiry(scenario);
         prop_assert!(cluster.checkpoints <= 3, "{} checkpoints", cluster.checkpoints);
     }
 
@@ -288,7 +302,8 @@ fn leader_changes_after_checkpoint_extend_lease_once() {
     // The first checkpoint is written after 24 s. From 25 s on the leader changes every 3 s, while
     // the lease has time left.
     let terms = [(3_000, 0); 10];
-    let (cluster, [_, ended, _]) = run_until_expiry(60, 0, 25_000, &terms, false);
+    let scenario = Scenario { ttl_s: 60, abandon_ms: 0, first_ms: 25_000, terms: &terms, killed: false };
+    let Expiry { cluster, ended, .. } = run_until_expiry(scenario);
     assert!((60_000 + ELECTION_MS..=60_000 + ELECTION_MS + SLACK_MS).contains(&ended), "{ended}");
     assert_eq!(cluster.checkpoints, 3);
 }
@@ -298,7 +313,8 @@ fn leader_changes_before_checkpoint_extend_lease_once() {
     // No leader lasts long enough to notice that the holder is gone, and each one loses its records
     // at the end.
     let terms = [(3_000, 500); 30];
-    let (cluster, [_, ended, _]) = run_until_expiry(60, 0, 3_000, &terms, true);
+    let scenario = Scenario { ttl_s: 60, abandon_ms: 0, first_ms: 3_000, terms: &terms, killed: true };
+    let Expiry { cluster, ended, .. } = run_until_expiry(scenario);
     assert!((60_000 + ELECTION_MS..=60_000 + ELECTION_MS + SLACK_MS).contains(&ended), "{ended}");
     assert_eq!(cluster.checkpoints, 3);
 }

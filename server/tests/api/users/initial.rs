@@ -87,8 +87,9 @@ fn initial_auth_secures_existing_data_unless_root_could_not_log_in() {
     assert!(!is_open(&server));
 }
 
-#[test]
-fn authentication_is_refused_while_it_would_empty_the_dns_of_any_member() {
+/// Starts two members without authentication, of which the second serves DNS. The cluster has the
+/// user root and an instance of the service `web`.
+fn start_cluster_with_dns() -> Cluster {
     let mut cluster = Cluster::configured(2, |number, launch| {
         launch.extra_flags.push("--bcrypt-cost=4".to_owned());
         if number == 1 {
@@ -102,17 +103,37 @@ fn authentication_is_refused_while_it_would_empty_the_dns_of_any_member() {
 
     let instance = json!({"service": "web", "id": "a", "incarnation": 1, "ttl_s": 600});
     Caller::anonymous(&cluster.members[1]).call("/v1/registry/register", &json!({"registration": instance}));
+    cluster
+}
+
+fn restart_with(server: &mut Server, flag: &str) {
+    server.stop();
+    server.launch.extra_flags.push(flag.to_owned());
+    server.restart();
+}
+
+#[test]
+fn authentication_is_refused_while_it_would_empty_the_dns_of_any_member() {
+    let mut cluster = start_cluster_with_dns();
+    let anonymous = Caller::anonymous(&cluster.members[0]);
+
     let (status, refusal) = anonymous.send("/v3/auth/enable", &json!({}));
     let text = refusal["message"].as_str().unwrap();
     assert!(status == 400 && text.contains("DNS of m1 ") && text.contains("--dns-names"), "{status} {text}");
 
-    for flag in ["--dns-names=web", "--dns-names="] {
-        cluster.members[1].stop();
-        cluster.members[1].launch.extra_flags.push(flag.to_owned());
-        cluster.members[1].restart();
-        if is_open(&cluster.members[1]) {
-            anonymous.call("/v3/auth/enable", &json!({}));
-        }
-    }
+    restart_with(&mut cluster.members[1], "--dns-names=web");
+    assert!(is_open(&cluster.members[1]));
+    anonymous.call("/v3/auth/enable", &json!({}));
+}
+
+#[test]
+fn dns_without_names_is_a_problem_once_authentication_is_enabled() {
+    let mut cluster = start_cluster_with_dns();
+    let anonymous = Caller::anonymous(&cluster.members[0]);
+    restart_with(&mut cluster.members[1], "--dns-names=web");
+    assert!(is_open(&cluster.members[1]));
+    anonymous.call("/v3/auth/enable", &json!({}));
+
+    restart_with(&mut cluster.members[1], "--dns-names=");
     wait_for_problem(&anonymous.login("root"), "dns-empty");
 }

@@ -136,7 +136,7 @@ async fn wait_for_change(client: &Client, ranges: &[KeyRange], revision: i64) {
     };
     let is_relevant = |key: &[u8]| contains(ranges, key);
 
-    // Too many ranges share one watch that covers them all.
+    // With more than `WATCHES_MAX` ranges, watch their whole span once and filter its events.
     let covering = [(first_key.clone(), last_end.clone())];
     let watched = if ranges.len() > WATCHES_MAX { &covering } else { ranges };
 
