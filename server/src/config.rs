@@ -239,7 +239,7 @@ pub struct Listen {
 pub struct Raft {
     /// At least 1 ms.
     pub heartbeat_interval: Duration,
-    /// At least five heartbeats, at most 50 s.
+    /// At least five heartbeats, at most [`Raft::ELECTION_TIMEOUT_MAX`].
     pub election_timeout: Duration,
     pub pre_vote: bool,
     /// Number of entries applied between two snapshots; at least 1.
@@ -250,6 +250,10 @@ pub struct Raft {
     pub snapshot_catchup_bytes: u64,
     /// Size of one file of the Raft log; at least twice the largest request.
     pub log_segment_bytes: u64,
+}
+
+impl Raft {
+    pub const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(50);
 }
 
 #[derive(Debug, Clone)]

@@ -48,6 +48,7 @@ mod enabled {
     /// Delay of the store's thread. It is longer than [`WRITE_DELAY_MS`], so that the store does
     /// not have on disk what the log has lost.
     const STORE_DELAY: Duration = Duration::from_secs(4);
+    const _: () = assert!(STORE_DELAY.as_millis() as u64 > WRITE_DELAY_MS);
 
     pub fn is(bug: Bug) -> bool {
         static CHOSEN: LazyLock<Option<Bug>> = LazyLock::new(|| {

@@ -3,7 +3,7 @@
 use super::{Code, Problem};
 
 /// Greatest difference that is no problem, as in etcd.
-const SKEW_MAX_MS: u64 = 1_000;
+pub const SKEW_MAX_MS: u64 = 1_000;
 
 /// A member's clock, compared with that of the observer.
 #[derive(Clone, Copy, Debug, Default)]

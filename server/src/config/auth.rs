@@ -11,7 +11,7 @@ use super::flags::SecurityFlags;
 use super::{AuditedCalls, Auth, ClusterState, Config, Error, JwtSettings, TokenKind};
 
 /// Default of `--auth-token-ttl`, in seconds.
-const TOKEN_TTL_DEFAULT_S: u32 = 86_400;
+pub(super) const TOKEN_TTL_DEFAULT_S: u32 = 86_400;
 
 /// Builds the authentication and audit settings. `--auth-token` has the form `TYPE[,OPTIONS]`.
 pub(super) fn parse_auth_flags(flags: &SecurityFlags, warnings: &mut Vec<String>) -> Result<Auth, Error> {

@@ -19,7 +19,6 @@ use super::{
 };
 use crate::process::logging::{self, Output};
 
-const ELECTION_TIMEOUT_MAX: Duration = Duration::from_millis(50_000);
 const SNAPSHOT_COUNT_DEFAULT: u64 = 100_000;
 const WATCH_PROGRESS_DEFAULT: Duration = Duration::from_secs(600);
 const LOG_SEGMENT_BYTES_MAX: u64 = 1 << 30;
@@ -298,10 +297,10 @@ fn check_raft_timing(heartbeat: Duration, election: Duration) -> Result<(), Stri
              --heartbeat-interval[{heartbeat_ms}ms]"
         ));
     }
-    if election > ELECTION_TIMEOUT_MAX {
+    if election > Raft::ELECTION_TIMEOUT_MAX {
         return Err(format!(
             "--election-timeout[{election_ms}ms] is too long, and should be set less than {}ms",
-            ELECTION_TIMEOUT_MAX.as_millis()
+            Raft::ELECTION_TIMEOUT_MAX.as_millis()
         ));
     }
     Ok(())

@@ -415,7 +415,7 @@ pub(super) struct SecurityFlags {
     pub auth_token: String,
     /// Lifetime of a simple token after its last use, in seconds. The default is long because some
     /// clients never refresh their token.
-    #[arg(long, default_value = "86400", value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = super::auth::TOKEN_TTL_DEFAULT_S, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..))]
     pub auth_token_ttl: u32,
     /// `root-certificate`: enable authentication if the data has never had a root user. The client
     /// certificate with the common name root is the administrator. For a password, set

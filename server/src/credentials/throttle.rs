@@ -25,11 +25,13 @@ const ENTRY_IDLE: Duration = Duration::from_secs(7 * 86_400);
 /// Number of guesses that cause no delay. The delay doubles with each further one.
 const FREE_ATTEMPTS: u32 = 5;
 const INITIAL_DELAY: Duration = Duration::from_millis(50);
-/// Longest pause of a queue. A client that gives up first, as etcdctl does after 2 s, would report an
-/// outage instead of the wrong password.
+/// Longest pause of a queue.
 const DELAY_MAX: Duration = Duration::from_secs(1);
-/// etcdctl tries every endpoint in turn within those 2 s. The members' pauses overlap, but these add up.
+/// Delay of every refusal.
 const REFUSAL_DELAY: Duration = Duration::from_millis(100);
+// etcdctl has 2 s to try all endpoints, here seven, and then reports an outage instead of the wrong
+// password. The pauses of the members' queues overlap, but the delays of their refusals add up.
+const _: () = assert!(DELAY_MAX.as_millis() + 7 * REFUSAL_DELAY.as_millis() < 2_000);
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
 pub type Digest = [u8; 32];

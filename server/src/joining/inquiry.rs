@@ -28,6 +28,8 @@ const GRACE_TIMEOUTS: u32 = 2;
 const INVITATION_INTERVAL: Duration = Duration::from_millis(50);
 /// Minimum time for which each of several empty members can be invited before they found a cluster.
 const INVITATION_WINDOW: Duration = Duration::from_millis(250);
+// A seed must repeat its invitation within the window, or the members would found an empty cluster.
+const _: () = assert!(INVITATION_INTERVAL.as_millis() < INVITATION_WINDOW.as_millis());
 
 /// The means to query other members before this one has an identity.
 pub struct Inquiry<'a> {

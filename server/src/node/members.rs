@@ -48,6 +48,7 @@ const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Part of that time in which only the voters with the highest priority are considered.
 const PREFERRED_VOTER_TIMEOUT: Duration = Duration::from_millis(500);
+const _: () = assert!(PREFERRED_VOTER_TIMEOUT.as_millis() < HANDOVER_TIMEOUT.as_millis());
 
 #[derive(Clone)]
 pub struct Members {

@@ -16,10 +16,12 @@ use tokio::time::{Instant, Sleep, sleep};
 use tonic::transport::server::Connected;
 
 use super::Purpose;
+use crate::config::Raft;
 use crate::transport::traffic::ConnectionTraffic;
 
-/// Above the longest election timeout that a member accepts.
+/// Limit on the election timeout that a caller reports. It must admit every valid one.
 const TIMEOUT_MS_MAX: u64 = 60_000;
+const _: () = assert!(TIMEOUT_MS_MAX >= Raft::ELECTION_TIMEOUT_MAX.as_millis() as u64);
 
 /// The facts about its connection that a call of another member carries.
 #[derive(Clone)]

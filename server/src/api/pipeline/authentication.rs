@@ -40,8 +40,10 @@ const BASIC: &[u8] = b"Basic ";
 /// Maximum time to wait until this member has applied the log index in a token.
 const CATCH_UP_MAX: Duration = Duration::from_secs(5);
 
-/// Time for which a connection caches a verified token. Reverifying resets the token's idle timer.
+/// Time for which a connection caches a verified token. Only a verification resets the token's idle
+/// timer, so this must be below the shortest `--auth-token-ttl`.
 const TOKEN_CACHE_MS: u64 = 500;
+const _: () = assert!(TOKEN_CACHE_MS < 1_000);
 
 static ANONYMOUS: Author = Author { user: String::new(), auth_revision: 0 };
 

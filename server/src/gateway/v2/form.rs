@@ -14,7 +14,7 @@ use super::error::{
 
 const FIELDS_MAX: usize = 256;
 /// The longest TTL of a lease.
-const TTL_MAX_S: u64 = 9_000_000_000;
+const TTL_MAX_S: u64 = tenure_state::TTL_MAX_S as u64;
 
 pub enum Operation {
     Get { path: Path, recursive: bool },

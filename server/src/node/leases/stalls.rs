@@ -10,7 +10,7 @@ use tenure_state::Millis;
 /// Interval at which a leader records that it runs.
 pub(super) const TICK: Duration = Duration::from_millis(50);
 /// Time between two ticks from which the member counts as stalled, in milliseconds.
-const STALL_MS: u64 = 150;
+const STALL_MS: u64 = 3 * TICK.as_millis() as u64;
 /// Number of ticks after a stall until its time counts.
 const RECOVERY_TICKS: usize = 10;
 

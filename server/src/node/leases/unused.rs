@@ -11,8 +11,10 @@ use tenure_state::LeaseId;
 
 use super::Leases;
 
-/// Minimum time that a request has to attach the first key. Longer than a write waits by default.
+/// Minimum time that a request has to attach the first key. It must exceed the timeout of a write,
+/// which adds two election timeouts, by default of a second each.
 const INTERVAL: Duration = Duration::from_secs(15);
+const _: () = assert!(INTERVAL.as_secs() > crate::node::REQUEST_TIMEOUT.as_secs() + 2);
 /// Maximum number of leases per interval, which bounds the time under the state's lock.
 const LEASES_MAX: usize = 16_384;
 /// Number of revocations that are proposed together.

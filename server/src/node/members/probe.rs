@@ -3,14 +3,11 @@
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tenure_grpc::internal::joining_client::JoiningClient;
-use tenure_problems::clocks::Reading;
+use tenure_problems::clocks::{Reading, SKEW_MAX_MS};
 use tenure_proto::internal::DescribeRequest;
 
 use super::Members;
 use crate::peers::Purpose;
-
-/// Maximum difference between wall clocks that agree, in milliseconds.
-const AGREEMENT_MS: u64 = 1_000;
 
 /// The state of a member that responds.
 #[derive(Clone, Copy)]
@@ -61,7 +58,7 @@ impl Members {
             ahead_ms.sort_unstable();
             if ahead_ms
                 .windows(majority)
-                .any(|clocks| clocks[0].abs_diff(clocks[majority - 1]) <= AGREEMENT_MS)
+                .any(|clocks| clocks[0].abs_diff(clocks[majority - 1]) <= SKEW_MAX_MS)
             {
                 break;
             }

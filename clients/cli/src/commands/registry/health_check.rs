@@ -23,7 +23,7 @@ use tenure_recipes::registry::validate_check;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 
-use super::published::Published;
+use super::published::{CHECK_MARGIN, Published};
 use super::text_file;
 use crate::child::descendants::ProcessGroupGuard;
 use crate::duration;
@@ -228,8 +228,7 @@ impl LocalCheck {
     /// Attaches the check to an instance. Changes of its result are logged under `name`.
     pub fn attach(self, instance: Instance, name: String, endpoints: Vec<Endpoint>) -> Instance {
         // `run` applies the timeout itself, so that a timeout is logged like any other failure.
-        let times =
-            CheckTimes { timeout: self.times.timeout.saturating_add(Duration::from_secs(1)), ..self.times };
+        let times = CheckTimes { timeout: self.times.timeout.saturating_add(CHECK_MARGIN), ..self.times };
         let check = self.logged(name, endpoints);
         instance.check(times, move || check.clone().run())
     }

@@ -11,8 +11,10 @@ use tenure_health::{format_authority, strip_brackets};
 use tenure_proto::tenure::v1::Endpoint;
 use tokio::net::TcpStream;
 
-/// Time limit for a connection within this machine. Two of them fit into the margin of a check's timeout.
+/// Time that a health check gets beyond its own timeout. It covers two connections within this machine.
+pub const CHECK_MARGIN: Duration = Duration::from_secs(1);
 const OWN_ADDRESS_TIMEOUT: Duration = Duration::from_millis(400);
+const _: () = assert!(2 * OWN_ADDRESS_TIMEOUT.as_millis() < CHECK_MARGIN.as_millis());
 
 pub struct Published {
     endpoints: Vec<Endpoint>,

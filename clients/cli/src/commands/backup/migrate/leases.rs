@@ -27,8 +27,10 @@ const CONCURRENCY: usize = 32;
 /// of the same lease.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(600);
-/// Time that a renewal waits for the source. It must leave the shortest lease time to be renewed.
+/// Time that a renewal waits for the source. It must leave time to renew the shortest lease,
+/// which has 2 s by default.
 const SOURCE_TIMEOUT: Duration = Duration::from_millis(500);
+const _: () = assert!(POLL_INTERVAL.as_millis() + SOURCE_TIMEOUT.as_millis() < 2_000);
 /// A practically infinite duration.
 const FOREVER: Duration = Duration::from_secs(u32::MAX as u64);
 

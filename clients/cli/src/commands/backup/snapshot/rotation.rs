@@ -21,6 +21,8 @@ const PARTIAL_PREFIX: &str = ".tenure-backup-";
 const PARTIAL_SUFFIX: &str = ".part";
 /// Time without a write after which a partial file counts as left behind by a killed run.
 const ABANDONED_AFTER: Duration = Duration::from_secs(30 * 60);
+// A run that still receives its backup must not lose its file.
+const _: () = assert!(ABANDONED_AFTER.as_secs() > super::source::IDLE_TIMEOUT.as_secs());
 /// The form of the UTC time in a name, with `0` for each digit.
 const TIME_PATTERN: &str = "00000000T000000.000Z";
 /// The part of a name that marks an unconfirmed backup.

@@ -15,7 +15,7 @@ use super::verify::{self, Subject};
 use crate::failure::Failure;
 
 /// A certificate is near its end when members report it, or in the last tenth of its lifetime.
-const REMAINING_MIN: Duration = Duration::days(30);
+const REMAINING_MIN: Duration = Duration::seconds(tenure_problems::members::LIMITS.min_validity_s as i64);
 /// A renewal that would gain less is not worth distributing.
 const GAIN_MIN: Duration = Duration::hours(1);
 
