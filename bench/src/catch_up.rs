@@ -144,9 +144,7 @@ async fn wait_until_caught_up(
         let sampled_at = Instant::now();
         let log_end = status::log_end(&others).await?;
         samples.push_back((sampled_at, log_end.applied_index));
-        while samples.front().is_some_and(|(sampled_at, _)| sampled_at.elapsed() > MAX_LAG) {
-            samples.pop_front();
-        }
+        while samples.pop_front_if(|(sampled_at, _)| sampled_at.elapsed() > MAX_LAG).is_some() {}
         // If even the new sample is too old, no index counts as caught up in this round.
         let target = samples.front().map_or(u64::MAX, |(_, index)| *index);
 

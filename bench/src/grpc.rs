@@ -60,8 +60,7 @@ impl FromStr for Endpoint {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let https_address = text.strip_prefix("https://");
-        let address =
-            https_address.or_else(|| text.strip_prefix("http://")).unwrap_or(text).trim_end_matches('/');
+        let address = https_address.unwrap_or(text.trim_prefix("http://")).trim_end_matches('/');
         let authority = Authority::from_str(address)
             .map_err(|error| format!("invalid endpoint {text}: {error}; expected host:port"))?;
         match authority.port() {

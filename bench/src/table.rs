@@ -10,7 +10,7 @@ pub(crate) fn table(headers: &[&str], rows: &[Vec<String>]) -> String {
     for line in std::iter::once(headers.join("\t")).chain(rows.iter().map(|row| row.join("\t"))) {
         writeln!(writer, "{line}").expect("writing to memory succeeds");
     }
-    String::from_utf8_lossy(&writer.into_inner().expect("writing to memory succeeds")).into_owned()
+    String::from_utf8_lossy_owned(writer.into_inner().expect("writing to memory succeeds"))
 }
 
 /// Formats a number for display, with thousands separators. Only values below 100 get decimals.

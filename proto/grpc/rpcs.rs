@@ -45,7 +45,7 @@ pub fn generate(pool: &DescriptorPool) -> String {
 
 fn describe(method: &MethodDescriptor) -> Rpc {
     let service = method.parent_service();
-    let short_name = method.name().strip_prefix(service.name()).unwrap_or(method.name());
+    let short_name = method.name().trim_prefix(service.name());
 
     let mut paths = Vec::new();
     for (_, rule) in method.options().extensions().filter(|(option, _)| option.name() == "http") {

@@ -64,11 +64,7 @@ pub fn display_name(labels: &BTreeMap<String, String>, id: &str) -> String {
 }
 
 fn truncate_label(text: &str) -> String {
-    let mut end = text.len().min(LABEL_BYTES_MAX);
-    while !text.is_char_boundary(end) {
-        end -= 1;
-    }
-    text[..end].to_owned()
+    text[..text.floor_char_boundary(LABEL_BYTES_MAX)].to_owned()
 }
 
 #[cfg(test)]

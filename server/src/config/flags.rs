@@ -513,7 +513,7 @@ impl Flags {
         let command = Flags::command().version(env!("CARGO_PKG_VERSION"));
         let mut page = Vec::new();
         clap_mangen::Man::new(command).render(&mut page).expect("writing to a Vec cannot fail");
-        String::from_utf8_lossy(&page).into_owned()
+        String::from_utf8_lossy_owned(page)
     }
 }
 

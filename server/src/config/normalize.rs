@@ -88,8 +88,7 @@ fn control_character_error(value: &str, kind: Kind) -> Option<&'static str> {
 /// "quotes" or "whitespace" for use in messages.
 fn strip_padding(value: &str) -> (&str, Option<&'static str>) {
     let trimmed = value.trim();
-    let quoted =
-        |quote: char| trimmed.strip_prefix(quote)?.strip_suffix(quote).filter(|inner| !inner.contains(quote));
+    let quoted = |quote: char| trimmed.strip_circumfix(quote, quote).filter(|inner| !inner.contains(quote));
 
     match quoted('"').or_else(|| quoted('\'')) {
         Some(inner) => (inner.trim(), Some("quotes")),

@@ -3,6 +3,7 @@
 //! result of a comparison is remembered by a keyed digest. Clients that log in for each call then
 //! cost little.
 
+use std::mem::DropGuard;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -110,14 +111,19 @@ impl Passwords {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, PasswordError> {
-        let slot = QueueSlot::acquire(&self.waiting)?;
+        let position = self.waiting.fetch_add(1, Ordering::Relaxed);
+        let _leave = DropGuard::new(&self.waiting, |waiting| _ = waiting.fetch_sub(1, Ordering::Relaxed));
+        if position >= WAITING_MAX {
+            return Err(PasswordError::Busy);
+        }
+
         let threads = self.threads.get_or_try_init(start_threads).await;
         let threads = threads.map_err(|error| {
             tracing::warn!(%error, "cannot start the password hashing threads");
             PasswordError::Busy
         })?;
 
-        let result = threads[slot.index % threads.len()].run(work).await;
+        let result = threads[position % threads.len()].run(work).await;
         result.map_err(|_| PasswordError::Busy)
     }
 }
@@ -126,26 +132,6 @@ impl Passwords {
 async fn start_threads() -> std::io::Result<Vec<Background>> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     (0..cores.div_ceil(2)).map(|_| Background::start("passwords", Priority::Normal)).collect()
-}
-
-/// A slot in the queue, released on drop.
-struct QueueSlot<'a> {
-    waiting: &'a AtomicUsize,
-    index: usize,
-}
-
-impl QueueSlot<'_> {
-    fn acquire(waiting: &AtomicUsize) -> Result<QueueSlot<'_>, PasswordError> {
-        // Create the slot first, so that dropping it undoes the increment if the queue is full.
-        let slot = QueueSlot { waiting, index: waiting.fetch_add(1, Ordering::Relaxed) };
-        if slot.index >= WAITING_MAX { Err(PasswordError::Busy) } else { Ok(slot) }
-    }
-}
-
-impl Drop for QueueSlot<'_> {
-    fn drop(&mut self) {
-        self.waiting.fetch_sub(1, Ordering::Relaxed);
-    }
 }
 
 #[cfg(test)]

@@ -181,7 +181,7 @@ fn parse_etag(head: &Parts, name: &HeaderName) -> Result<Option<Tag>, String> {
         return Ok(Some(Tag::Any));
     }
 
-    let revision = text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
+    let revision = text.strip_circumfix('"', '"');
     match revision.and_then(|revision| revision.parse().ok()) {
         Some(revision) => Ok(Some(Tag::Revision(revision))),
         None => Err(format!("{name}: invalid ETag {text:?}; send * or a quoted revision such as \"17\"\n")),

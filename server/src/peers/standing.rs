@@ -3,6 +3,7 @@
 //! because an outdated address can lead to another member.
 
 use std::error::Error;
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -31,25 +32,18 @@ pub struct ConnectionState {
     missing: Arc<Notify>,
 }
 
-/// Marks the end of a connection when it is dropped.
-struct Watched(Arc<ConnectionState>);
-
-impl Drop for Watched {
-    fn drop(&mut self) {
-        self.0.current.fetch_add(1, Ordering::Relaxed);
-        self.0.missing.notify_one();
-    }
-}
-
 impl ConnectionState {
     /// `missing` is notified whenever a connection closes.
     pub fn new(missing: Arc<Notify>) -> ConnectionState {
         ConnectionState { current: AtomicU64::new(1), verified: AtomicU64::new(0), missing }
     }
 
-    /// Returns a value that must be dropped with a new connection.
+    /// Returns a guard for a new connection. Dropping it marks the connection as closed.
     pub fn watch_connection(self: Arc<Self>) -> impl Send + 'static {
-        Watched(self)
+        DropGuard::new(self, |state| {
+            state.current.fetch_add(1, Ordering::Relaxed);
+            state.missing.notify_one();
+        })
     }
 
     fn is_open(&self) -> bool {

@@ -56,7 +56,7 @@ impl Path {
     }
 
     pub(super) fn of_key(space: &str, key: &[u8]) -> Option<Path> {
-        Some(Path(str::from_utf8(key).ok()?.strip_prefix(space)?.strip_suffix('/')?.to_owned()))
+        Some(Path(str::from_utf8(key).ok()?.strip_circumfix(space, '/')?.to_owned()))
     }
 
     pub(super) fn key(&self, space: &str) -> Vec<u8> {

@@ -163,8 +163,7 @@ fn write_after_help(page: &mut String, text: &str) {
         // `reflow_help` has put prose on one line, so several lines are a heading and code.
         match part.split_once('\n') {
             Some((heading, code)) => {
-                let code: Vec<&str> =
-                    code.lines().map(|line| line.strip_prefix("  ").unwrap_or(line)).collect();
+                let code: Vec<&str> = code.lines().map(|line| line.trim_prefix("  ")).collect();
                 write!(page, "\n{heading}\n\n```sh\n{}\n```\n", code.join("\n")).unwrap();
             }
             None => write!(page, "\n{part}\n").unwrap(),

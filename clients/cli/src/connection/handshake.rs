@@ -112,7 +112,7 @@ fn tls_error(error: &io::Error) -> Option<&Error> {
 /// Reads a file again, unless it is a pipe.
 fn read(path: &Path) -> Option<Vec<u8>> {
     let text = path.is_file().then(|| std::fs::read(path).ok())??;
-    Some(text.strip_prefix(b"\xEF\xBB\xBF").unwrap_or(&text).to_vec())
+    Some(text.trim_prefix(b"\xEF\xBB\xBF").to_vec())
 }
 
 /// Builds the TLS configuration of a probe. Returns `None` if the client certificate or key cannot

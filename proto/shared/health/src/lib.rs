@@ -135,7 +135,7 @@ pub fn format_authority(host: &str, port: impl fmt::Display) -> String {
 
 /// Removes the brackets around an IPv6 address.
 pub fn strip_brackets(host: &str) -> &str {
-    host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)
+    host.strip_circumfix('[', ']').unwrap_or(host)
 }
 
 /// Calls the gRPC health service at the first address that accepts a connection.

@@ -142,7 +142,7 @@ fn covers(name: &GeneralName<'_>, base: &GeneralName<'_>) -> bool {
 /// Returns whether `host` is `domain` or below it. A leading dot excludes the domain itself, and an
 /// empty domain contains every host.
 fn is_in_domain(host: &str, domain: &str) -> Option<bool> {
-    let parent = domain.strip_prefix('.').unwrap_or(domain);
+    let parent = domain.trim_prefix('.');
     if !is_host_name(host) || !(domain.is_empty() || is_host_name(parent)) {
         return None;
     }

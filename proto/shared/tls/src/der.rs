@@ -37,7 +37,7 @@ pub(crate) fn text(value: &Any<'_>) -> Option<String> {
         // UCS-2, with an optional terminator.
         Tag::BmpString => {
             let (units, []) = value.data.as_chunks::<2>() else { return None };
-            let units = units.strip_suffix(&[[0, 0]]).unwrap_or(units);
+            let units = units.trim_suffix(&[[0, 0]]);
             units.iter().map(|unit| char::from_u32(u16::from_be_bytes(*unit).into())).collect()
         }
         _ => None,

@@ -29,7 +29,7 @@ const DIGITS_MAX: usize = 40;
 /// Parses a duration in Go's notation: one or more numbers with a unit each, such as `300ms`,
 /// `1.5h` or `1h30m`. A bare `0` is allowed.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    let unsigned = text.strip_prefix('+').unwrap_or(text);
+    let unsigned = text.trim_prefix('+');
     if unsigned == "0" {
         return Ok(Duration::ZERO);
     }
@@ -81,7 +81,7 @@ pub fn parse_signed_bytes(text: &str) -> Result<i64, String> {
 pub fn normalize_integer(text: &str) -> Option<String> {
     let (sign, unsigned) = match text.strip_prefix('-') {
         Some(rest) => ("-", rest),
-        None => ("", text.strip_prefix('+').unwrap_or(text)),
+        None => ("", text.trim_prefix('+')),
     };
     let is_well_formed = unsigned.starts_with(|c: char| c.is_ascii_digit()) && !unsigned.ends_with('_');
     if !is_well_formed {

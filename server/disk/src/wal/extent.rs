@@ -94,9 +94,7 @@ impl Extent {
 
     /// Removes all entries after `last`, or all entries if `last` is `None`.
     pub fn truncate(&mut self, last: Option<LogId>) {
-        while self.runs.back().is_some_and(|run| last.is_none_or(|last| run.index > last.index)) {
-            self.runs.pop_back();
-        }
+        while self.runs.pop_back_if(|run| last.is_none_or(|last| run.index > last.index)).is_some() {}
 
         self.last = last;
         self.first = self.first.min(self.end());

@@ -75,7 +75,7 @@ fn token_header(headers: &HeaderMap) -> Option<&HeaderValue> {
 }
 
 fn token_text(value: &HeaderValue) -> &[u8] {
-    value.as_bytes().strip_prefix(BEARER).unwrap_or(value.as_bytes())
+    value.as_bytes().trim_prefix(BEARER)
 }
 
 impl Authenticator {

@@ -317,8 +317,7 @@ impl Table {
 
     /// Drops the slots at the front whose outcome is known.
     fn trim_front(&mut self) {
-        while self.slots.front().is_some_and(Option::is_none) {
-            self.slots.pop_front();
+        while self.slots.pop_front_if(|slot| slot.is_none()).is_some() {
             self.first += 1;
         }
         self.unsent = self.unsent.max(self.first);

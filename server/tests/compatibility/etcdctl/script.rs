@@ -111,7 +111,7 @@ fn parse_input(rest: &str) -> String {
     } else if let Some(size) = rest.strip_prefix("fill ") {
         "x".repeat(size.parse().expect("fill SIZE")) + "\n"
     } else {
-        rest.strip_prefix(' ').unwrap_or(rest).to_owned() + "\n"
+        rest.trim_prefix(' ').to_owned() + "\n"
     }
 }
 

@@ -185,5 +185,5 @@ fn unwrap_response<T>(result: Result<Response<T>, Status>) -> PeerResult<T> {
 
 fn error_text(status: Status) -> String {
     let text = status.message();
-    text.strip_prefix("etcdserver: ").unwrap_or(text).to_string()
+    text.trim_prefix("etcdserver: ").to_string()
 }

@@ -63,7 +63,7 @@ impl BackupName {
     /// Parses a file name. Returns `None` unless it is exactly in the form that this module
     /// generates.
     fn parse(file_name: &str) -> Option<BackupName> {
-        let (cluster, rest) = file_name.strip_prefix("tenure-")?.strip_suffix(".db")?.split_once('-')?;
+        let (cluster, rest) = file_name.strip_circumfix("tenure-", ".db")?.split_once('-')?;
         let (time, revision) = rest.split_once('-')?;
         let (revision, standing) = match revision.strip_suffix(UNCONFIRMED_MARK) {
             Some(revision) => (revision.parse().ok()?, Standing::Unconfirmed),

@@ -63,7 +63,7 @@ fn leading_tag(text: &str) -> Option<&str> {
 
 /// Returns the content of a block tag without delimiters and whitespace control.
 fn block_name(tag: &str) -> &str {
-    let content = tag.strip_prefix("{%").and_then(|tag| tag.strip_suffix("%}"));
+    let content = tag.strip_circumfix("{%", "%}");
     content.unwrap_or_default().trim_matches(['-', '+']).trim()
 }
 

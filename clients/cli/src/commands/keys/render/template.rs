@@ -58,7 +58,7 @@ fn render(source: &[u8], lookup: Lookup) -> Result<Vec<u8>, String> {
     }
 
     // Editors on Windows add a byte-order mark, which most servers reject in their configuration.
-    let source = raw_text::from_bytes(source.strip_prefix(b"\xef\xbb\xbf").unwrap_or(source));
+    let source = raw_text::from_bytes(source.trim_prefix(b"\xef\xbb\xbf"));
     let rendered = environment(lookup).render_str(&line_ends::protect(&source), ());
     rendered.map(|text| raw_text::to_bytes(&text)).map_err(|error| describe_error(&source, &error))
 }

@@ -288,7 +288,7 @@ fn instance_value(instance: &Instance, weight: u32) -> Value {
 /// Returns `HOST:PORT`, with brackets for IPv6. Returns an empty string without a valid host and
 /// port, so that a registration cannot inject directives into a configuration file.
 fn address(host: &str, port: u32) -> String {
-    let unbracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
+    let unbracketed = host.strip_circumfix('[', ']').unwrap_or(host);
     let is_name_or_ipv4 =
         !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
 

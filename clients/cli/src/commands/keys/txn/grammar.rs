@@ -135,7 +135,7 @@ fn parse_operator(text: &[u8]) -> Option<(Is, &[u8])> {
 
     // A space after the operator belongs to the value, unless there is also one before it.
     let has_leading_space = trimmed.len() < text.len();
-    let value = if has_leading_space { value.strip_prefix(b" ").unwrap_or(value) } else { value };
+    let value = if has_leading_space { value.trim_prefix(b" ") } else { value };
     Some((operator, value))
 }
 
@@ -171,7 +171,7 @@ pub fn parse_operation(text: &[u8]) -> Result<Operation, String> {
 fn parse_put(text: &[u8], rest: &[u8]) -> Result<Operation, String> {
     let (key, remainder) = split_put_key(text, rest)?;
     // Only the first space is a separator. Further ones belong to the value.
-    let value = parse_put_value(text, remainder.strip_prefix(b" ").unwrap_or(remainder))?;
+    let value = parse_put_value(text, remainder.trim_prefix(b" "))?;
     Ok(Operation::Put { key, value })
 }
 

@@ -35,8 +35,8 @@ impl KeyFiles {
         advice: &str,
         pending: &PendingFiles,
     ) -> Result<Option<KeyFiles>, Failure> {
-        let certificate = pending.read(&with_suffix(stem, "crt"))?;
-        let key = pending.read(&with_suffix(stem, "key"))?;
+        let certificate = pending.read(&stem.with_added_extension("crt"))?;
+        let key = pending.read(&stem.with_added_extension("key"))?;
 
         match (certificate, key) {
             (Some(certificate), Some(key)) => Ok(Some(KeyFiles { certificate, key })),
@@ -47,13 +47,6 @@ impl KeyFiles {
             ))),
         }
     }
-}
-
-/// Appends a suffix. `Path::with_extension` would truncate a name that contains a dot.
-fn with_suffix(stem: &Path, suffix: &str) -> PathBuf {
-    let mut path = stem.as_os_str().to_owned();
-    path.push(format!(".{suffix}"));
-    path.into()
 }
 
 /// Returns a file's text without a byte order mark, or `None` if the file does not exist.
@@ -113,7 +106,7 @@ impl PendingFiles {
     }
 
     pub fn remove_key_files(&mut self, stem: &Path) {
-        self.removed.extend([with_suffix(stem, "key"), with_suffix(stem, "crt")]);
+        self.removed.extend([stem.with_added_extension("key"), stem.with_added_extension("crt")]);
     }
 
     /// Removes a file if it exists.
@@ -149,8 +142,8 @@ impl PendingFiles {
     }
 
     pub fn add_key_files(&mut self, stem: &Path, contents: &KeyFiles) {
-        self.add_secret(with_suffix(stem, "key"), &contents.key);
-        self.add(with_suffix(stem, "crt"), &contents.certificate);
+        self.add_secret(stem.with_added_extension("key"), &contents.key);
+        self.add(stem.with_added_extension("crt"), &contents.certificate);
     }
 
     /// Writes all files, in directories that only their owner may read.

@@ -15,7 +15,7 @@ pub fn set_line(text: &str, key: &str, value: &str) -> String {
 /// Returns the value of a variable in an environment file, in which the last assignment counts.
 pub fn variable(text: &str, name: &str) -> Option<String> {
     let value = text.lines().rev().find_map(|line| assigned(line, name))?.trim_end();
-    if let Some(literal) = value.strip_prefix('\'').and_then(|rest| rest.strip_suffix('\'')) {
+    if let Some(literal) = value.strip_circumfix('\'', '\'') {
         return Some(literal.to_owned());
     }
 

@@ -152,6 +152,6 @@ pub async fn stored_keys(cluster: &Client, prefix: &str) -> Result<Vec<String>, 
 
         let Some(pair) = scan.buffered.pop_front() else { return Ok(keys) };
         let stored = String::from_utf8_lossy(&pair.key);
-        keys.extend(stored.strip_prefix(STORED).and_then(|key| key.strip_suffix('/')).map(str::to_owned));
+        keys.extend(stored.strip_circumfix(STORED, '/').map(str::to_owned));
     }
 }
