@@ -212,7 +212,8 @@ fn adopt(
     descriptions: Vec<ClusterDescription>,
     inquiry: &Inquiry<'_>,
 ) -> (Identity, Option<Timeline>) {
-    // From here on, no other member may count this one as free. Only a founder's list cannot be outdated.
+    // Announce the identity, so that no other member counts this one as free. Only a founder lists the
+    // members, because another member's list may be outdated.
     inquiry.port.announce(ClusterDescription {
         cluster: identity.cluster.0,
         member: identity.member.0,

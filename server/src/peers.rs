@@ -387,7 +387,7 @@ impl Peers {
         if cluster != self.table.cluster {
             self.table.foreign_calls.record(cluster, caller);
             if target == self.table.local_id && self.is_sole_founder() {
-                // The caller's cluster has grown from this member, which has since lost its data.
+                // Refuse to serve: the caller's cluster grew from this member, which has since lost its data.
                 self.table.incarnations.set_stage(Stage::Refused);
             }
             if !self

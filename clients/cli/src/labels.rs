@@ -25,7 +25,7 @@ impl LabelOptions {
         let shown = match command {
             _ if !self.hide_arguments => command,
             [program, ..] if runnable::check(program).is_ok() => &command[..1],
-            // A word that is no program may be a whole command line, or the assignment of a password.
+            // Hide a first word that is not a program: it may be a command line, or assign a password.
             _ => &[],
         };
         let words: Vec<_> = shown.iter().map(|word| word.to_string_lossy()).collect();

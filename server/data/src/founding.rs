@@ -287,7 +287,7 @@ impl Candidate {
 
         match self.data {
             Data::Empty if silent.is_empty() && taken.is_empty() => self.choose_empty_founder(&free),
-            // The only member with data may be among the silent ones.
+            // Wait for all others, because the only member with data may be among the silent ones.
             Data::Empty => Decision::Wait(Wait::AllEmpty { silent, taken }),
             _ if !self.is_majority_with(free.len()) => Decision::Wait(Wait::Majority { silent, taken }),
             _ => self.defer(free.into_iter().filter(|other| other.description.seed.is_some()), Wait::Seed),

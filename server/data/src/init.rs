@@ -50,7 +50,7 @@ pub fn empty_backup(administrators: &BTreeSet<&str>) -> Result<Vec<u8>, Fatal> {
 /// Returns the administrators of the seed in `path`, if `tenure init` has written it and no member has
 /// used it. Returns `None` for any other directory, and for one that is locked or unreadable.
 pub fn unused_seed(path: &Path) -> Option<Vec<String>> {
-    // The file is removed before a member serves.
+    // An unused seed still has this file, because a member removes it before it serves.
     read_message::<StoredSeed>(path, recovery::SEED).ok()?.filter(|seed| seed.is_initial)?;
 
     let data_dir = DataDir::open(&Files, path).ok()?;

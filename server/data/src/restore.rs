@@ -232,7 +232,7 @@ fn restored_meta_value(key: &[u8], value: Bytes) -> Result<Option<Bytes>, backup
         // The old cluster's members, alarms, proposal ids and restore marker do not carry over.
         [stored::MEMBER | stored::REMOVED | stored::ALARM | stored::PROPOSALS, ..] => Ok(None),
         stored::RESTORE_COMPLETED => Ok(None),
-        // The new cluster's Raft terms start again.
+        // Drop the record of raises, because it names a Raft term, and the terms start again.
         stored::SKIPS => Ok(None),
         // History that an operator restores is kept for a whole retention, however old the backup is.
         stored::REVISION_AGES => Ok(None),

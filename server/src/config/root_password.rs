@@ -10,7 +10,7 @@ use super::{Error, Files};
 /// The limit of bcrypt.
 pub const PASSWORD_BYTES_MAX: usize = 72;
 
-/// Bitnami's image of etcd has the names with `ETCD_`.
+/// Variables that set the root password. Those with `ETCD_` are the ones of Bitnami's image of etcd.
 const VARIABLES: [&str; 4] =
     ["TENURE_ROOT_PASSWORD", "TENURE_ROOT_PASSWORD_FILE", "ETCD_ROOT_PASSWORD", "ETCD_ROOT_PASSWORD_FILE"];
 

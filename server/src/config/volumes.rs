@@ -14,7 +14,7 @@ pub(super) fn warnings(mounts: &str, data_dir: &Path, values: &[String]) -> Vec<
     let volumes: Vec<PathBuf> = mounts.lines().filter_map(parse_volume).collect();
     let has_data = |volume: &Path| data_dir.starts_with(volume);
 
-    // A word without a slash is more likely a name than a file.
+    // Take only words with a slash for paths. Others are more likely names than files.
     let words = values.iter().flat_map(|value| value.split([',', '='])).filter(|word| word.contains('/'));
     let paths: Vec<PathBuf> =
         words.filter_map(|word| std::path::absolute(word.trim_start_matches("unix://")).ok()).collect();

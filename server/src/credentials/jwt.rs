@@ -86,13 +86,14 @@ impl Jwt {
     /// Returns the content of a token and its expiry time in Unix seconds. Returns `None` if the
     /// token is malformed, has the wrong algorithm or signature, or is not valid at `unix_s`.
     pub fn verify(&self, text: &[u8], unix_s: u64) -> Option<(Token, u64)> {
-        // `decode` parses the header first, and parsed JSON takes many times its size in memory.
+        // Verify the signature before `decode` parses the header: parsed JSON takes many times its size.
         let (signed, signature) = str::from_utf8(text).ok()?.rsplit_once('.')?;
         if !crypto::verify(signature, signed.as_bytes(), &self.public, self.algorithm).ok()? {
             return None;
         }
 
-        // The library would read the system's clock. etcd ignores the audience.
+        // Skip the library's check of the expiry, which reads the system's clock, and, like etcd, the
+        // audience.
         let mut validation = Validation::new(self.algorithm);
         validation.validate_exp = false;
         validation.validate_aud = false;

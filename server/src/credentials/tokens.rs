@@ -189,7 +189,7 @@ impl Tokens {
     /// Returns the lease that exists if the token is revoked. A JWT cannot be revoked.
     pub fn revocation(&self, text: &[u8], key: &[u8]) -> Option<TokenLease> {
         let Kind::Native { lifetime_ms, .. } = self.kind else { return None };
-        // It must outlast the lease of the token's last use. No token contains a space.
+        // The double TTL outlasts the token's own lease. The prefix is unique, as no token has a space.
         Some(token_lease(&[b"revoked ", text].concat(), key, lifetime_ms.saturating_mul(2)))
     }
 

@@ -58,7 +58,7 @@ impl<K: Clone + Ord + Send + 'static, V: Send + Sync + 'static> Cache<K, V> {
     fn entry(&self, key: K, is_current: impl Fn(&V) -> bool) -> Entry<V> {
         let mut entries = self.entries.lock();
         if entries.len() >= ENTRIES_MAX && !entries.contains_key(&key) {
-            // The preceding key is arbitrary for most clients, and needed last by one that goes in order.
+            // Evict the preceding key, which a client that queries in order will need again last.
             let preceding = entries.range(..&key).next_back().or(entries.last_key_value());
             let evicted = preceding.map(|(key, _)| key.clone());
             bulk::discard(evicted.and_then(|key| entries.remove(&key)));

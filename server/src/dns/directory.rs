@@ -83,7 +83,7 @@ impl Directory {
         for start in 0..labels.len() {
             let Some(service) = self.find(Kind::Service, &labels[start..]).await? else { continue };
 
-            // The clients of a vanished `shop/api` must not reach the instances of `shop` with the tag `api`.
+            // Prefer a former service, so that a vanished `shop/api` does not mean `shop` with the tag `api`.
             for earlier in 0..start {
                 if self.find(Kind::FormerService, &labels[earlier..]).await?.is_some() {
                     return Ok(Some(Targets::none()));
@@ -175,7 +175,7 @@ impl Directory {
 
     /// Returns the cached catalog of the exposed names of one kind.
     async fn catalog(&self, kind: Kind) -> Result<Arc<Catalog>, Failure> {
-        // With separate catalogs, a service that has just vanished could be in neither.
+        // Keep present and former services in one catalog, or one that has just vanished could be in neither.
         let kind = if kind == Kind::FormerService { Kind::Service } else { kind };
         let load = async {
             let auth_enabled = self.view.auth_enabled();

@@ -60,7 +60,7 @@ impl PeerSecret {
                 };
                 search = continued;
                 self.peers.secret().send(&search.keys);
-                // The key may have been applied meanwhile.
+                // Replace these candidates if the committed key was applied during the search.
                 self.refresh();
             }
         }

@@ -61,9 +61,9 @@ impl LocalStore {
         !has_login && !leases.iter().filter_map(|id| machine.leases().get(*id)).any(Lease::is_internal)
     }
 
-    /// Kills those of the sessions that have a revocation of which their renewal cannot tell, and returns
-    /// their ends. Call this after the renewal, and let it fail for them. `reports` is the store of the
-    /// renewal's reports, if it has any.
+    /// Kills each renewed session that has a revocation which the renewal's response cannot report, and
+    /// returns how these ended. The caller must then fail their renewals. `reports` is the store from
+    /// which the response's reports are read, if it has any.
     pub async fn kill_untold(
         &self,
         renewed: impl Iterator<Item = LeaseId>,
@@ -78,7 +78,8 @@ impl LocalStore {
 
         let mut ends = BTreeMap::new();
         for session in sessions {
-            // Every revocation writes a notice, whose key is in memory.
+            // Skip the read for a session without a notice. Every revocation writes one, under a key in
+            // memory.
             let id = SessionId(session.0);
             let has_notice = !self.keys_of_lease(id.lease(), &tracking::notice_key(id)).is_empty();
             if has_notice && revocation::is_untold(&store, id, reports.is_some()).await? {

@@ -71,8 +71,8 @@ impl TokenClock {
             );
         }
 
-        // A fixed margin in each term would only take the revision further from the clock. The entry
-        // still records the term.
+        // Raise only to a target from the clock: a fixed margin in each term would move the revision
+        // further ahead of it. Write the entry anyway, because it records the term.
         let revision = if target.from_clock { target.revision } else { known };
         let raise = RevisionRaise { revision: revision.0, ..RevisionRaise::default() };
         self.writer.write_internal(command(Operation::RevisionRaise(raise))).await?;

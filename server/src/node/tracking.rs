@@ -117,7 +117,7 @@ impl LocalStore {
             machine.leases().get(lease).filter(|lease| !lease.keys.is_empty()).map(Lease::is_session)
         };
 
-        // A session's first key is its record, which this member may not have applied yet.
+        // Catch up if the lease has no keys here, because a session's record may not be applied yet.
         if read().is_none() {
             self.authorizer().catch_up().await?;
         }

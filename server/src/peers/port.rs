@@ -158,7 +158,7 @@ impl Joining for Announcement {
             inviters.push(inviter);
         }
 
-        // Either kind of call shows that another member has data.
+        // Stop offering to found a cluster once an invitation or a call shows that another member has data.
         let mut description = self.description.lock().clone();
         if !inviters.is_empty() || self.caller.get().is_some() {
             description.set_vacancy(Vacancy::None);

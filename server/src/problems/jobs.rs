@@ -117,7 +117,7 @@ pub fn visit(view: &View, mut visitor: impl FnMut(&str, &Record, bool)) -> bool 
 /// Escapes a name for the exporter, which takes a backslash for an escape and would merge names.
 pub fn label_value(name: &str) -> String {
     let escape = |character: char| match character {
-        // The exporter escapes this one, and no other control character.
+        // Leave a line break to the exporter, which escapes no other control character.
         '\n' => character.to_string(),
         _ if character.is_control() => character.escape_default().to_string(),
         _ => character.to_string(),

@@ -54,7 +54,7 @@ impl Protection {
             return (!self.unlisted.is_empty()).then(|| Problem::new(Code::DnsEmpty, &self.name, predicate));
         }
 
-        // A starting member may be about to enable it.
+        // Report nothing while this member starts, because it may be about to enable authentication.
         let setting = self.auth_setting.as_ref().filter(|_| self.readiness.is_serving())?;
         let predicate = format!("has authentication disabled, although member {} has {setting}", self.name);
         Some(Problem::new(Code::AuthDisabled, "", predicate))

@@ -130,7 +130,7 @@ impl FatalLogger {
                 fields.push(("stacktrace", backtrace.to_string()));
             }
 
-            // In a debug build, the process may outlive the panic and still needs its log.
+            // Close the log only if the process aborts. A debug build may outlive the panic and needs it.
             if cfg!(panic = "abort") {
                 close();
             }
@@ -189,7 +189,7 @@ impl AuditLog {
         // The timestamp must come first, so it is inserted after the entry's opening brace.
         let line = format!(r#"{{"ts":"{timestamp}",{}"#, &entry[1..]) + "\n";
 
-        // The count may also rise for a concurrent entry. This one is then in both logs.
+        // Report the entry if the count of drops rises. After a concurrent drop, it is thus in both logs.
         let counter = self.queue.error_counter();
         let dropped = counter.dropped_lines();
         let _ = self.queue.clone().write(line.as_bytes());
@@ -276,7 +276,7 @@ impl LogFile {
         let reopenings = REOPENINGS.load(Ordering::Relaxed);
         let file = OpenOptions::new().create(true).append(true).mode(mode).open(path)?;
 
-        // An existing file keeps its group, through which an operator may have given access.
+        // Take access only from other users, because an operator may have given it to the file's group.
         let existing = file.metadata()?;
         if mode == PRIVATE && existing.is_file() && existing.mode() & 0o007 != 0 {
             file.set_permissions(Permissions::from_mode(existing.mode() & !0o007)).map_err(|error| {
@@ -315,7 +315,7 @@ impl Write for LogFile {
     fn write_all(&mut self, line: &[u8]) -> io::Result<()> {
         self.reopen_if_requested();
         self.file.write_all(line).inspect_err(|error| {
-            // Only the audit log is private. A failure of the server log cannot be reported.
+            // Report a failure of the audit log, the only private one. The server log cannot report its own.
             if self.mode == PRIVATE {
                 AuditLog::report_failure(error, &String::from_utf8_lossy(line));
             }

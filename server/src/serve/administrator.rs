@@ -31,7 +31,7 @@ pub async fn set_up_root(config: &Config, security: &Security, node: &Node) -> R
         apply_initial_auth(setting, config, security, node).await?;
     }
 
-    // Recovered data has no signing key, which logins and the peer port need.
+    // Create a signing key if recovered data has none, because logins and the peer port need it.
     if node.view.auth_enabled() && node.authorizer().signing_key().is_none() {
         propose(node, Change::SigningKey(new_signing_key())).await?;
     }

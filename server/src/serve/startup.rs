@@ -108,7 +108,7 @@ impl Startup<'_> {
         let (identity, timeline) =
             joining::resolve_identity(&bootstrap, state, founding, self.inquiry()).await?;
 
-        // A separate --wal-dir can outlive the data directory.
+        // Refuse an existing log, which a separate --wal-dir can keep from a former data directory.
         let storage = self.open_storage(caches, meters).await?;
         if storage.wal.state().last.is_some() {
             return Err(joining::Error::ForeignLog(storage.log_dir).into());
@@ -266,7 +266,7 @@ impl Startup<'_> {
         self.warn_of_stale_address(node);
 
         let catch_up = async {
-            // An empty member has already waited for slow members, in its inquiry.
+            // Give slow members no grace if this one is empty, because its inquiry has waited for them.
             let grace =
                 if self.data_dir.was_claimed() { self.config.raft.election_timeout } else { Duration::ZERO };
             node.join_cluster(identity, &self.net, grace, || self.claim(identity, &node.peers)).await?;

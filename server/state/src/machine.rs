@@ -347,7 +347,7 @@ impl Machine {
             writes.push(level::write(self.level));
         }
 
-        // The level decides whether the key protects the peer port.
+        // Report the signing key as changed, because the level decides whether it protects the peer port.
         let effects = self.auth.signing_key().map(|_| Effect::AuthChanged).into_iter().collect();
         Ok(self.succeeded(Response::Level(self.level), effects, writes))
     }

@@ -27,7 +27,7 @@ impl Machine {
 
     /// Returns whether a raise has skipped `revision`, which only a lost history can then have had.
     pub fn has_skipped(&self, Revision(revision): Revision) -> bool {
-        // A joined range contains real revisions.
+        // Ignore the oldest range of a full list, because it may be joined and so contain real revisions.
         let mut ranges = self.skipped().iter().skip(usize::from(self.skipped().len() == RANGES_MAX));
         ranges.any(|range| range.after < revision && revision < range.upto)
     }

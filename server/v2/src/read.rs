@@ -103,7 +103,7 @@ fn with_children(mut parent: Node, listed: &mut Peekable<impl Iterator<Item = No
         parent.nodes.push(with_children(child, listed));
     }
 
-    // The store's order differs, because its keys end with a slash.
+    // Sort by path. The store's order differs, because its keys end with a slash.
     parent.nodes.sort_by(|left, right| left.key.cmp(&right.key));
     parent
 }

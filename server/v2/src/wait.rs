@@ -23,7 +23,7 @@ impl<P: Primitives> Watcher<P> {
         let (_, start_index) = latest(&store, REMOVAL.into()).await?;
         let from = if from == 0 { start_index + 1 } else { from };
 
-        // The error has the current index, which is readable even after a compaction at it.
+        // Read at `from` to detect a compaction now, so that the error can carry the current index.
         let probe = key_at(&store, REMOVAL.into(), from.min(start_index).max(1)).await;
         if let Err(Failure::Compacted { at }) = probe {
             let cause = format!("the requested history has been cleared [{at}/{from}]");
@@ -41,7 +41,7 @@ impl<P: Primitives> Watcher<P> {
     pub async fn next(&mut self, now_ms: impl Fn() -> i64) -> Result<Option<Event>, Failure> {
         let mut change = self.changes.next().await?;
         let revision = change.revision;
-        // A write puts its node after the parents that it creates.
+        // Report only the last event, because a write puts its node after the parents that it creates.
         let Some(last) = change.events.pop() else { return Ok(None) };
 
         if last.r#type() == EventType::Put {

@@ -182,7 +182,7 @@ async fn put(
     }
 
     if missing.is_empty() && node.record.action == Action::Set && !node.record.refresh {
-        // Any file may be replaced, so concurrent writers of one key do not conflict.
+        // Require only that the node is still a file, so that concurrent writers of one key do not conflict.
         step.require_value_before(path.key(NODES), DIRECTORY_RECORD.into());
     } else {
         step.require_unchanged(nearest.path.key(NODES), nearest.revision);
@@ -232,7 +232,7 @@ async fn set_timer(
     }
 
     store.grant_for_keys(new_lease, ttl_s.max(1)).await.map_err(|failure| match failure {
-        // Whatever became of the lease, the node was not written.
+        // Report the write as not done: even if the lease was granted, the node was not written.
         Failure::Unknown(outage) => Failure::Unavailable(outage),
         failure => failure,
     })?;

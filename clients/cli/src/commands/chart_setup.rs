@@ -65,7 +65,7 @@ impl ChartSetup {
         if let Some((name, url)) = &self.member {
             let members = client.members().list().await?;
             let is_surplus = |peer_url: &String| is_later_pod(name, url, peer_url);
-            // A member whose pod is gone counts as a failure, so the next upgrade could cost the quorum.
+            // Remove members whose pods are gone, or the next upgrade could cost the quorum.
             for surplus in members.iter().filter(|member| member.peer_urls.iter().any(is_surplus)) {
                 client.members().remove(surplus.id).await?;
                 print_line(&format!(
@@ -111,7 +111,7 @@ async fn apply_users<'a>(users: &Users, wanted: &'a Permissions) -> Result<Vec<&
     let mut owned = Vec::new();
     for role in roles {
         let Some(name) = role.strip_prefix(ROLE_PREFIX).map(str::to_owned) else { continue };
-        // A user with only other roles was removed and added again by hand.
+        // Disown a user that has only other roles: an operator has removed it and added it again.
         let is_owned = existing.contains(&name) && {
             let held = users.get(AuthUserGetRequest { name: name.clone() }).await?.roles;
             held.is_empty() || held.contains(&role)
@@ -184,7 +184,7 @@ fn parse_users(json: &str) -> Result<Permissions, String> {
         }
         permissions.sort_by_key(|permission| permission.perm_type() == Type::Read);
 
-        // A role has one permission for each range.
+        // Keep the first permission for each range, because a role can have only one.
         let distinct = parsed.entry(name).or_default();
         for permission in permissions {
             if !distinct.iter().any(|other| has_same_range(other, &permission)) {

@@ -75,7 +75,7 @@ impl Login {
         let mut user = self.user.as_deref();
         let mut password = self.separate_password().or(self.prompted_password.get()).map(String::as_str);
 
-        // The child would otherwise inherit the password of another user, or log this one as a name.
+        // Split `NAME:PASSWORD`, or the child would inherit another user's password or log this one.
         if password.is_none()
             && let Some((name, own_password)) = user.and_then(|user| user.split_once(':'))
         {

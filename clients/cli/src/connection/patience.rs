@@ -76,8 +76,8 @@ impl Patience {
             return Err(error);
         }
 
-        // A client that follows the other cluster gets this error only once. If it does not, only a
-        // restart helps.
+        // Give up if the error of another cluster repeats soon. A client that can follow that cluster
+        // gets it only once, and any other needs a restart.
         if error.reason() == tenure_client::CLUSTER_CHANGED {
             let previous = self.met_other_cluster.replace(Instant::now());
             if previous.is_some_and(|time| time.elapsed() < 5 * REFUSAL_PAUSE) {

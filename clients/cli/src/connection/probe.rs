@@ -94,7 +94,7 @@ pub async fn probe(channel: Channel, limit: Duration) -> Probe {
     timeout(limit, probe).await.unwrap_or(Probe::Silent)
 }
 
-/// Finds out why a member would not complete a login. This needs none.
+/// Returns the reason why a member would not complete a login. Needs no login itself.
 pub async fn find_obstacle(channel: Channel) -> Option<Obstacle> {
     match waiting_reason(channel.clone()).await {
         Some(reason) => Some(Obstacle::Waits(reason)),

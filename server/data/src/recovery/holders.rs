@@ -23,9 +23,9 @@ use tenure_v2 as v2;
 use crate::apply::Batch;
 use crate::load;
 
-/// Longer TTLs of plain leases belong to expiring data rather than to holders.
+/// Longest TTL at which a plain lease counts as a holder's. Longer ones belong to expiring data.
 pub const HOLDER_TTL_MAX_S: u64 = 120;
-/// Covers the default TTLs of etcd's sessions and of Patroni, for holders that the data lacks.
+/// Minimum wait, for holders that the data lacks. It covers the default TTLs of etcd's sessions and Patroni.
 const WAIT_MIN_S: u64 = 60;
 /// Maximum number of sessions that a warning names.
 const NAMED_MAX: usize = 5;
@@ -72,7 +72,8 @@ pub(super) fn end_leases(store: &Store, session_ttl_max_s: u64) -> Result<(), Fa
     let mut machine = load::machine(store, 0)?;
     let ending = machine.leases().iter().filter(|(_, lease)| is_of_holder(lease, session_ttl_max_s));
 
-    // Alarms would refuse the changes. A forced member keeps its own; nobody would clear the others.
+    // Clear all alarms, which would refuse the changes, and afterwards restore those of listed members.
+    // No member would ever clear the others.
     let alarms = machine.alarms().list(0, AlarmType::None);
     let own_alarms = alarms.iter().filter(|alarm| machine.members().get(alarm.member_id).is_some());
     let change = |action: AlarmAction, &AlarmMember { member_id, alarm }: &AlarmMember| {
@@ -95,11 +96,11 @@ pub(super) fn end_leases(store: &Store, session_ttl_max_s: u64) -> Result<(), Fa
 }
 
 fn end_lease(id: LeaseId, lease: &Lease) -> Vec<Operation> {
-    // The leader would remove these nodes too, but only after clients have begun to read.
+    // Remove the lease's v2 nodes now. The leader would do so only after clients have begun to read.
     let nodes = lease.keys.iter().filter_map(|key| v2::Path::of_ttl_key(key));
     let mut operations: Vec<_> = nodes.map(|path| Operation::Txn(v2::expiry(&path))).collect();
 
-    // Instances that were bound to the lease stay for one more TTL, in which they can register again.
+    // Move the lease's instances to a new one, which gives them one more TTL to register again.
     let is_of_instance = |key: &&Key| matches!(InternalKey::parse(key), Some(InternalKey::Registry(_)));
     let mut instances = lease.keys.iter().filter(is_of_instance).peekable();
     if instances.peek().is_some() {

@@ -242,7 +242,7 @@ impl Seed {
 
     /// Returns this member's record of `timeline`, or `None` if that has no member at its address.
     pub fn place_in(&self, mut timeline: Timeline) -> Option<StoredTimeline> {
-        // The seed that founded the timeline may have been restored with other flags.
+        // Add the clusters that this seed replaces, if the founder's seed was restored without any.
         if timeline.replaced.is_empty() {
             timeline.replaced.clone_from(&self.replaced);
         }

@@ -409,7 +409,7 @@ impl Replay {
                 continue;
             }
 
-            // A truncated segment has lost its checkpoint, so it is checked before it serves as a witness.
+            // Check the segment itself before relying on it, because a truncated one has no checkpoint.
             let torn = self.find_torn(&segment, FIRST_BATCH_SECTOR)?;
             let written = segment.preparation.active;
             if written > active.map_or(0, |active| active.segment.number) {

@@ -52,7 +52,7 @@ fn root_permission() -> tenure_proto::authpb::Permission {
 impl AuthService {
     /// Proposes a change to the auth state. `author` is `None` if the server initiates the change.
     async fn write(&self, author: Option<Author>, change: Change) -> Result<Option<ResponseHeader>, Status> {
-        // Apply refuses this too, but only after the name has reached the log.
+        // Refuse a long name here, because apply would do so only after it has reached the log.
         tenure_state::auth::check_name_length(&change).map_err(status::denied)?;
 
         let operation = Some(Operation::AuthChange(AuthChange { change: Some(change) }));
@@ -162,7 +162,7 @@ impl Auth for AuthService {
         let header = self.catch_up().await?;
         let content = self.credentials.verify(name, password, address).await?;
 
-        // A member stores the key before it serves. A timeout makes the client retry the login.
+        // Report a missing key as a timeout, so that the client retries. Members store it before serving.
         let key =
             self.authorizer.signing_key().ok_or_else(|| status::from_error(Unavailable::TimedOut.into()))?.0;
         let token = self

@@ -222,7 +222,7 @@ async fn renew_delayed(
 /// Builds the responses for renewed leases and their TTLs. A lease with a revoked grant ends, because
 /// no response can tell of that.
 async fn respond(store: &LocalStore, header: ResponseHeader, renewed: Vec<(LeaseId, i64)>) -> Responses {
-    // Other leases must not wait for this member's state.
+    // Look for revocations only on internal leases, so that others do not wait for this member's state.
     let extended = renewed.iter().filter(|(id, ttl)| *ttl > 0 && store.is_internal(*id)).map(|(id, _)| *id);
     let ends = match store.kill_untold(extended, None).await {
         Ok(ends) => ends,

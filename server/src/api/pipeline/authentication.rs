@@ -206,7 +206,7 @@ impl Authenticator {
             None if tokens.needs_signing_key() => return Ok(None),
             None => bytes::Bytes::new(),
         };
-        // This comes first, because a validation counts as a use.
+        // Check for a revocation first, because validating a token counts as a use of it.
         if tokens.revocation(text, &key).is_some_and(|lease| self.token_leases.is_applied(lease)) {
             return Ok(None);
         }

@@ -30,7 +30,7 @@ impl Members {
         let call = client.describe(DescribeRequest::default());
         let response = tokio::time::timeout(self.settings.election_timeout, call).await;
         let description = response.ok()?.ok()?.into_inner();
-        // Another cluster may have taken over the address.
+        // Ignore a response from another cluster, which may have taken over the address.
         if description.cluster != self.membership.peers.cluster().0 {
             return None;
         }

@@ -62,7 +62,7 @@ impl Joining for DescribeService {
         let has_secret = peers.secret().admits(request.metadata());
         let DescribeRequest { cluster, member, mut incarnations, .. } = request.into_inner();
         if !has_secret {
-            // A joining member lacks the secret. It may register only itself, and only once.
+            // Let a caller without the secret, such as a joining member, register only itself, and only once.
             let is_new = view.machine().members().get(member).is_some()
                 && !peers.incarnations().known().borrow().contains_key(&member);
             incarnations.retain(|id, _| is_new && *id == member);
@@ -83,7 +83,7 @@ impl Joining for DescribeService {
         let machine = view.machine();
         let mut members: Vec<StoredMember> = machine.members().iter().map(encode_member).collect();
         if members.is_empty() {
-            // The other founders must learn of the cluster before it can commit its first entry.
+            // List the founders, which must learn of the cluster before it can commit its first entry.
             let founders = settings.founders.clone().into_iter();
             members.extend(founders.map(|(id, peer_urls)| StoredMember {
                 id,

@@ -127,8 +127,8 @@ impl WhenFull {
         let history = index.record_bytes() - index.internal_history_bytes() - live;
         let percent = self.quota_bytes / 100;
 
-        // Any member's alarm stops all writes, and that member may be down or removed. An alarm under
-        // another ID is a client's, and stays until a client clears it.
+        // Handle the alarm of any member, even one that is down or removed, because it stops all
+        // writes. Leave an alarm under another ID to the client that has raised it.
         let any_member = 0;
         let alarms = machine.alarms().list(any_member, AlarmType::Nospace);
         let members = machine.members();

@@ -20,7 +20,7 @@ impl CertificateMetrics {
     /// Returns the port and the expiries of its certificates. Reads renewed files first.
     fn expiries(&self) -> impl Iterator<Item = (&'static str, Expiry)> {
         let peers = self.peers.as_ref().map(|peers| {
-            // A member may call others with a second certificate.
+            // Take the earlier expiry, because a member may call others with a second certificate.
             let Expiry { certificate, ca } = peers.acceptor.expiry();
             ("peer", Expiry { certificate: certificate.min(peers.connector.expiry().certificate), ca })
         });
@@ -41,7 +41,7 @@ impl CertificateMetrics {
             }
         }
 
-        // This stays out of the registry, because its page needs no login.
+        // Keep a client's certificate out of the metrics, whose page would show its user without a login.
         if let Some((expiry_s, user)) =
             self.clients.as_ref().and_then(|clients| clients.recent_callers.earliest(now_ms))
         {

@@ -124,7 +124,7 @@ impl StoreMetrics {
         self.slow.set(watches.slow as f64);
         self.pending.set(watches.pending as f64);
 
-        // A raise of the revision is no backlog.
+        // Count changes instead of revisions, so that a raise of the revision does not appear as lag.
         let machine = self.view.machine();
         let delivered = Revision(machine.revision().0 - watches.lag.cast_signed());
         self.lag.set(machine.changes_after(delivered) as f64);

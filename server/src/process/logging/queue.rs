@@ -41,7 +41,7 @@ impl<W: Write> Write for Reporting<W> {
         self.output.write_all(line)
     }
 
-    /// The thread calls this whenever it has emptied its queue.
+    /// Warns about newly dropped lines, and flushes. The thread calls this whenever its queue is empty.
     fn flush(&mut self) -> io::Result<()> {
         let total = self.dropped.get().map_or(0, ErrorCounter::dropped_lines);
         let dropped = total - std::mem::replace(&mut self.reported, total);
@@ -70,7 +70,7 @@ impl Write for Tee {
 pub fn close() {
     let queues = std::mem::take(&mut *QUEUES.lock());
     for (_, guard) in queues {
-        // The guard of a full queue prints to standard output, which may be blocked too.
+        // Drop the guard with a time limit: for a full queue it prints to standard output, which may block.
         let _ = run_before_exit(|| drop(guard));
     }
 }

@@ -50,7 +50,7 @@ impl Init {
             administrators.insert(ROOT);
         }
 
-        // An installation that was interrupted after this command can be repeated.
+        // Accept the result of an earlier run, so that an interrupted installation can be repeated.
         let is_same = |found: Vec<String>| found.iter().eq(&administrators);
         if self.wal_dir.is_none() && init::unused_seed(&self.data_dir).is_some_and(is_same) {
             return print_line(&format!("{} is initialized already, and unused", self.data_dir.display()));

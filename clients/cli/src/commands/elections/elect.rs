@@ -261,7 +261,7 @@ impl Elect {
         check: Option<&LocalCheck>,
         progress: &Progress,
     ) -> Result<u8, Failure> {
-        // A handover while the command starts must not count as a loss.
+        // Register for a handover now, so that one during the command's start does not count as a loss.
         let _ = term.handover().now_or_never();
 
         let mut environment = environment(term, &self.endpoints);

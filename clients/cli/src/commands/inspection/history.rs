@@ -67,7 +67,7 @@ impl History {
             return self.print_entries(&client.admin().history(request).await?);
         };
 
-        // Scripts rely on the format of an election's own record.
+        // Read an election's terms from its own record, because scripts rely on that format.
         let mut denials = Denials::default();
         let terms = client.election(name).history(self.limit).await.map_err(Failure::from);
         let terms = denials.permit("election", terms)?.unwrap_or_default();

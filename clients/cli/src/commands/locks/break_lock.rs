@@ -79,7 +79,7 @@ impl Break {
         let is_selected = self.session.is_none_or(|session| session == leader.session_id)
             && self.owner.as_ref().is_none_or(|owner| *owner == leader.id);
         if term.token == *token && is_selected {
-            // The warning must not keep an operator from deposing a leader.
+            // Ignore a failure to read the warnings, which must not keep a leader from being deposed.
             let problems = problems::of_name(client, name).await.unwrap_or_default();
             for problem in problems.iter().filter(|problem| problem.code == "election-degraded") {
                 warn(&escape(&problem.message));

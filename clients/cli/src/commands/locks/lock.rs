@@ -245,7 +245,7 @@ impl AcquireArgs {
             format!("{} requested the release of the lock: {}", request.by, request.reason)
         };
         let result = match running.wait(wait_for_loss(grant), request).await {
-            // Many programs exit with 0 in the middle of their work.
+            // Fail a job that was asked to stop: many programs then exit with 0 before they are done.
             Ok(0) if slot.is_some() && running.was_asked_to_stop() => {
                 Err(Failure::failed("the job was asked to stop, and so counts as failed"))
             }

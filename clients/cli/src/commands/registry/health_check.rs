@@ -320,7 +320,8 @@ impl LoggedCheck {
         self.published.find_refusal().await.map_or(verdict, Verdict::critical)
     }
 
-    /// The health stays as it is, because a machine cannot always reach the address that its clients use.
+    /// Warns of each published endpoint that refuses connections. It does not change the health,
+    /// because a machine cannot always reach the address that its clients use.
     async fn warn_of_closed_endpoints(self: Arc<Self>) {
         for text in self.published.list_closed(self.check.times.timeout).await {
             warn(&format!("{}: {text}", self.name));

@@ -89,7 +89,7 @@ impl Published {
     }
 }
 
-/// Only an address of this machine can be bound.
+/// Returns whether `host` is an IP address of this machine, by binding a socket to it.
 fn is_own(host: &str) -> bool {
     strip_brackets(host).parse::<IpAddr>().is_ok_and(|ip| UdpSocket::bind((ip, 0)).is_ok())
 }

@@ -93,7 +93,7 @@ struct Member<'a> {
     address: &'a str,
     channel: MemberChannel,
     header: ResponseHeader,
-    /// It cannot confirm a backup, so one is requested only if no other member can.
+    /// The member has no quorum to confirm a backup, so it is asked only if no other member can.
     lacks_quorum: bool,
 }
 

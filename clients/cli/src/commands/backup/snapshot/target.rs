@@ -193,8 +193,8 @@ impl PartialFile {
     }
 
     fn create_at(path: &Path, target: PathBuf) -> Result<PartialFile, Failure> {
-        // The name is not random, so that a killed run's file is removed. It is not reused, because
-        // it may be readable by other users.
+        // Remove the file that a killed run has left under this fixed name. Create a new one instead of
+        // reusing it, because other users may be able to read it.
         let _ = std::fs::remove_file(path);
         let name = path.file_name().unwrap_or_default();
         let file = tempfile::Builder::new().prefix(name).rand_bytes(0).tempfile_in(parent_of(path));
