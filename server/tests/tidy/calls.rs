@@ -9,6 +9,12 @@ pub struct RestrictedCall {
 
 pub const RESTRICTED_CALLS: &[RestrictedCall] = &[
     RestrictedCall {
+        patterns: &["/ 2 + 1"],
+        // The simulator's oracles stay independent of the code that they check.
+        allowed: &["proto/src/quorum.rs", "server/sim/"],
+        advice: "use `tenure_proto::majority`",
+    },
+    RestrictedCall {
         // The disk and the snapshot sender measure durations, and log lines carry the date. No
         // decision depends on these values.
         patterns: &["Instant::now", "SystemTime", "clock_gettime"],
