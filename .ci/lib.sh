@@ -5,8 +5,8 @@
 cache="${TENURE_PEERS:-$HOME/.cache/tenure-peers}"
 binaries="${CARGO_TARGET_DIR:-target}/debug"
 
-# The commit of 0.7.0, against which CI tests upgrades and the interfaces of the libraries.
-latest_release=a467fd66f8024b1ed73c1ceeddb29472f7e6c29e
+# The commit of 0.8.0, against which CI tests upgrades and the interfaces of the libraries.
+latest_release=f93c1d3363f925e5420abf470f60317c417e8740
 
 # The prefix of a command that needs root. Unlike a function, it adds no subshell to a background
 # job, so signals reach the command.

@@ -63,8 +63,14 @@ fn member_loads_all_data_written_in_format_7() {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn member_loads_all_data_written_in_format_8() {
     check_format("format-8");
+}
+
+#[test]
+fn member_loads_all_data_written_in_format_9() {
+    check_format("format-9");
 }
 
 fn check_format(name: &str) {
@@ -88,9 +94,10 @@ fn check_format(name: &str) {
     // A restore raises the revision and compacts the history, so only the present is compared.
     let server = start_with(|launch| restore_backup(&folder.join("backup.db"), launch));
     let client = Client::log_in(&server, &folder);
-    // A health check may already have rewritten its instance.
-    let actual =
-        [client.rows("\0", "\0", client.oldest_revision()), client.leases(), client.accounts()].concat();
+    // A health check may already have rewritten its instance, and a vacant election settles anew.
+    let mut leases = client.leases();
+    leases.retain(|lease| !lease.ends_with("/timer/settle])"));
+    let actual = [client.rows("\0", "\0", client.oldest_revision()), leases, client.accounts()].concat();
     let is_history = |line: &&str| line.contains("revision ");
     let present: Vec<&str> = expected.lines().filter(|line| !is_history(line)).collect();
     assert_same_lines(&actual, &present.join("\n"), "backup.db");

@@ -26,6 +26,7 @@ STAGED_ELSEWHERE = {
     "legacy-login",
     "member-lagging",
     "member-unstarted",
+    "mixed-versions",
     "old-backup",
     "slow-disk",
     "stale-initial-cluster",
@@ -33,7 +34,7 @@ STAGED_ELSEWHERE = {
     "unreclaimed-space",
 }
 #: The feature level of the earlier release, which cannot return once the cluster has passed it.
-EARLIER_LEVEL = 9
+EARLIER_LEVEL = 10
 HOSTS = [f"host-{number}" for number in range(5)]
 SERVICES = [f"app-{number}" for number in range(20)]
 
@@ -294,21 +295,26 @@ def broken_link(stage: Stage) -> None:
 
 
 def rollback_and_upgrade(stage: Stage, earlier: Path) -> None:
-    # Version 0.4.0 would take the standby for a problem.
-    stage.expire(harmless_events(stage)["standby"])
+    def doctor_codes() -> list[str]:
+        return [problem["code"] for problem in json.loads(stage.tenure("doctor -o json", None))["problems"]]
+
+    harmless_events(stage)
     for name in ("a", "b", "c"):
         stage.register("trio", name)
     stage.register("trio", "c", health="CRITICAL")
     stage.stop("trio", "c")
     stage.restart_member(2, earlier)
-    stage.expect("service-degraded trio", "mixed-versions")
-    assert "mixed-versions" in stage.tenure("doctor --strict", 1)
+
+    # Until the version number or the level is raised after a release, the two builds look alike.
+    statuses = json.loads(stage.tenure("endpoint status -o json"))
+    is_mixed = len({(status["tenureVersion"], status["featureLevelSupported"]) for status in statuses}) > 1
+    stage.expect("service-degraded trio", *(["mixed-versions"] if is_mixed else []))
+    assert ("mixed-versions" in stage.tenure("doctor --strict", 1)) == is_mixed
 
     stage.restart_member(1, earlier)
     assert "service-degraded" in stage.tenure("doctor --strict", 1)
     stage.restart_member(0, earlier)
-    # Members of version 0.4.0 repeat the result of a failed probe for a second.
-    wait_for(False, lambda: "member-unreachable" in stage.tenure("doctor", None))
+    wait_for(["service-degraded"], doctor_codes)
     stage.tenure("doctor")
     for number in range(3):
         stage.restart_member(number, stage.binaries)

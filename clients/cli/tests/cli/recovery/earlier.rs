@@ -85,10 +85,12 @@ async fn interrupted_force_is_completed_at_the_next_start() {
 #[ignore = "needs an earlier tenured in TENURE_EARLIER"]
 async fn earlier_release_runs_on_a_restore_and_its_upgrade_keeps_the_history() {
     let earlier = Server::start_program(earlier_program());
-    let mut server = restore(&save(&earlier), 1, &[]).members.remove(0);
+    let backup = save(&earlier);
+    let previous = token(&earlier);
+    let mut server = restore(&backup, 1, &[]).members.remove(0);
     server.launch.program = earlier_program();
     server.restart();
-    assert!(token(&server) > token(&earlier));
+    assert!(token(&server) > previous);
 
     let before = history(&server).await;
     server.launch.program = Launch::program_under_test();
