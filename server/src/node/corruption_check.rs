@@ -26,8 +26,8 @@ use tenure_proto::etcdserverpb::{AlarmRequest, AlarmType};
 use tenure_proto::internal::HistorySum;
 use tenure_proto::internal::command::Operation;
 use tenure_proto::majority;
-use tenure_state::level::{AUTH, INTERNAL_HISTORY};
-use tenure_state::{Fatal, Machine, Revision};
+use tenure_state::level::OLDEST;
+use tenure_state::{Fatal, Revision};
 
 pub use service::Service;
 use sum::{Outcome, Window};
@@ -96,6 +96,10 @@ impl CorruptionCheck {
     /// Compares each peer's history with the local one, starting after the peer's revision in
     /// `verified`. Advances `verified` on a match, and investigates the first mismatch.
     async fn compare_members(&self, verified: &mut VerifiedRevisions) -> Result<(), Fatal> {
+        // Below this level, the alarm could not be proposed, and older members may hash other records.
+        if self.view.machine().level() < OLDEST {
+            return Ok(());
+        }
         // Once the alarm is raised, another comparison would add nothing.
         if self.view.machine().alarms().is_raised(AlarmType::Corrupt) {
             return Ok(());
@@ -150,8 +154,7 @@ impl CorruptionCheck {
             after: Revision(0),
             upto: machine.revision(),
             floor: machine.compacted(),
-            internal_values: machine.level() >= INTERNAL_HISTORY,
-            auth_revision: auth_revision(&machine),
+            auth_revision: machine.auth().revision(),
         }
     }
 
@@ -282,11 +285,6 @@ impl CorruptionCheck {
         }
         Some(Outcome::Behind(window.after))
     }
-}
-
-/// Returns the auth revision, or 0 if the cluster's feature level predates authentication.
-fn auth_revision(machine: &Machine) -> u64 {
-    if machine.level() < AUTH { 0 } else { machine.auth().revision() }
 }
 
 fn all_equal(checksums: &BTreeMap<u64, HistorySum>) -> bool {

@@ -32,6 +32,12 @@ impl Audit for Service {
         request: Request<HistorySumRequest>,
     ) -> Result<Response<HistorySumResponse>, Status> {
         self.peers.caller(request.metadata())?;
+        // Any other checksum than the requested one would raise a false alarm.
+        if !request.get_ref().internal_values {
+            return Err(Status::failed_precondition(
+                "tenure: this version hashes no history of internal keys",
+            ));
+        }
         let window = Window::from_request(request.into_inner());
 
         let _permit = self.semaphore.acquire().await;

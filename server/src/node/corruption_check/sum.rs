@@ -13,15 +13,13 @@ use crate::node::hash::walk::{Users, Walk};
 use crate::raft::View;
 
 /// Range of the checksum: changes with `after` < revision <= `upto`. At or below `floor`, a change
-/// counts only if it is still its key's value at `upto`.
+/// counts only if it is still its key's value at `upto`. So does every change of the server's own
+/// keys, because members remove their history at different times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Window {
     pub after: Revision,
     pub upto: Revision,
     pub floor: Revision,
-    /// Counts only the values at `upto` for the server's own keys, because members remove their
-    /// history at different times.
-    pub internal_values: bool,
     /// Also counts users and roles, which must have this revision. 0 leaves them out.
     pub auth_revision: u64,
 }
@@ -41,7 +39,7 @@ impl Window {
             after: self.after.0,
             upto: self.upto.0,
             floor: self.floor.0,
-            internal_values: self.internal_values,
+            internal_values: true,
             auth_revision: self.auth_revision,
         }
     }
@@ -53,7 +51,6 @@ impl Window {
             after: Revision(request.after.max(0)),
             upto: Revision(request.upto.clamp(0, i64::MAX - 1)),
             floor: Revision(request.floor.max(0)),
-            internal_values: request.internal_values,
             auth_revision: request.auth_revision,
         }
     }
@@ -99,25 +96,11 @@ pub async fn compute(view: &Arc<View>, window: Window) -> Result<Outcome, Fatal>
     let mut sum = Checksum::start();
     sum.add_bytes(&auth_bytes.unwrap_or_default());
 
-    // The leader may have chosen the window before the history of internal keys was first
-    // compacted. No part of it can then be compared, so all of it counts as compacted.
-    let window_compacted = Outcome::Compacted(window.upto.next());
-    let internal_floor = view.machine().floors().internal;
-    if !window.internal_values && internal_floor != Revision(0) {
-        return Ok(window_compacted);
-    }
+    // Keep the values that internal keys had at `upto` during the scan. If they are gone, no part of
+    // the window can be compared, so all of it counts as compacted.
+    let Some(_pin) = view.pin(window.upto) else { return Ok(Outcome::Compacted(window.upto.next())) };
 
-    // Keep the values that internal keys had at `upto` during the scan.
-    let pin = if window.internal_values { view.pin(window.upto) } else { None };
-    if window.internal_values && pin.is_none() {
-        return Ok(window_compacted);
-    }
-
-    let selection = Selection {
-        floor: window.floor,
-        upto: window.upto,
-        internal: if window.internal_values { Internal::Values } else { Internal::History },
-    };
+    let selection = Selection { floor: window.floor, upto: window.upto, internal: Internal::Values };
     let walk = Walk::open(view.clone(), window.after.next(), selection, sum).await?;
 
     // Checked after the scan has taken its snapshot: if the floor has not risen by now, the
@@ -223,13 +206,8 @@ mod tests {
     }
 
     async fn sum(replica: &Replica, after: i64, upto: i64, floor: i64) -> Outcome {
-        let window = Window {
-            after: Revision(after),
-            upto: Revision(upto),
-            floor: Revision(floor),
-            internal_values: false,
-            auth_revision: 0,
-        };
+        let window =
+            Window { after: Revision(after), upto: Revision(upto), floor: Revision(floor), auth_revision: 0 };
         compute(&replica.view, window).await.unwrap()
     }
 
@@ -301,8 +279,7 @@ mod tests {
         let ann = with_user("ann");
         let bob = with_user("bob");
         let last = ann.view.machine().revision();
-        let window =
-            Window { after: last, upto: last, floor: last, internal_values: false, auth_revision: 2 };
+        let window = Window { after: last, upto: last, floor: last, auth_revision: 2 };
         let checksum = async |replica: &Replica, auth_revision| {
             compute(&replica.view, Window { auth_revision, ..window }).await.unwrap()
         };
