@@ -537,9 +537,14 @@ pub enum StartError {
     #[error("{0}")]
     Failed(String),
     #[error(
-        "member {member} allows only feature level {level}, and cannot share a cluster with this version, which \
-         needs level {OLDEST} (release 0.6.0 or later, without a lower --max-feature-level); stop all members and \
-         start them with this version, or start the former version here and upgrade one release at a time"
+        "member {member} holds the cluster at feature level {level}, but this version needs level {OLDEST}; start the \
+         former version here, restart the members one by one without --max-feature-level, and then upgrade"
+    )]
+    HeldLevel { member: String, level: u32 },
+    #[error(
+        "member {member} supports only feature level {level}, but this version needs level {OLDEST} (release 0.8.0 or \
+         later); stop all members and start them with this version, or start the former version here and upgrade one \
+         release at a time"
     )]
     OutdatedMember { member: String, level: u32 },
 }

@@ -425,8 +425,8 @@ fn invalid_settings_exit_with_code_1() {
         ("--logger capnslog", "--logger=capnslog is removed in v3.5; omit --logger"),
         ("--logger foo", "unknown logger option \"foo\"; omit --logger"),
         (
-            "--max-feature-level 7",
-            "--max-feature-level must be at least 8, got 7; remove it from all members and let the former version \
+            "--max-feature-level 9",
+            "--max-feature-level must be at least 10, got 9; remove it from all members and let the former version \
              raise the level before you upgrade",
         ),
         (

@@ -85,7 +85,7 @@ resources:
   limits:
     memory: 2Gi
 
-# Further flags of tenured, such as --quota-backend-bytes=8GiB or --max-feature-level=9. They
+# Further flags of tenured, such as --quota-backend-bytes=8GiB or --max-feature-level=10. They
 # override those of the chart, and can refer to `env` as $(NAME).
 flags: []
 # Further environment variables of tenured, in the format of a container's `env`.

@@ -358,8 +358,8 @@ def check_upgrade(arguments: argparse.Namespace) -> None:
 
         with holding_locks(shell):
             upgrade = page('--reuse-values --set-string "tag=').rstrip()
-            shell.run(f"{upgrade} --set 'flags={{--max-feature-level=9}}'")
-            shell.run("admin doctor --strict | grep -i level; change 'flags={}'")
+            shell.run(f"{upgrade} --set 'flags={{--max-feature-level=10}}'")
+            shell.run("kubectl get pod tenure-0 -o yaml | grep max-feature-level=10; change 'flags={}'")
             shell.wait("admin doctor --strict")
             shell.run("kubectl get pod tenure-0 -o yaml | grep cluster-state=wait")
             check_maintenance(shell)

@@ -7,7 +7,7 @@ use std::thread;
 use tenure_proto::tenure::v1::{LockMode, LockSpec};
 use tenure_recipes::lock::{self, Acquired, LockRequest, Owner};
 use tenure_recipes::{Primitives, SessionId};
-use tenure_state::level::{CLOCK_TOKENS, LATEST};
+use tenure_state::raise::Skip;
 use tenured::node::LocalStore;
 
 use crate::cluster::{Cluster, MEMBERS};
@@ -176,9 +176,9 @@ async fn acquire(store: &LocalStore, name: &str) -> Option<i64> {
 
 /// Runs one incident on a thread of its own, because libraries keep state per thread. With an odd
 /// seed, the first leader after it fails.
-fn simulate(seed: u64, incident: Incident, feature_level_max: u32) -> Result<(), String> {
+fn simulate(seed: u64, incident: Incident, revision_skip: Skip) -> Result<(), String> {
     let run = move || {
-        let config = ClusterConfig { is_complete: true, feature_level_max, ..ClusterConfig::new(MEMBERS) };
+        let config = ClusterConfig { is_complete: true, revision_skip, ..ClusterConfig::new(MEMBERS) };
         let mut run = Run { cluster: Cluster::start_with(seed, HEALTHY_DELAY_MS, config)?, token: 0 };
         run.take_locks()?;
         let earlier = run.copy_volumes();
@@ -197,7 +197,7 @@ fn simulate(seed: u64, incident: Incident, feature_level_max: u32) -> Result<(),
 fn tokens_rise_and_no_empty_majority_serves_after_disks_are_lost() {
     for seed in 1..=tenure_harness::size(2, 8) {
         for incident in INCIDENTS {
-            assert_eq!(simulate(seed, incident, LATEST), Ok(()), "seed {seed}, {incident:?}");
+            assert_eq!(simulate(seed, incident, Skip::Clock), Ok(()), "seed {seed}, {incident:?}");
         }
     }
 }
@@ -222,9 +222,9 @@ fn first_grant_does_not_wait_for_a_silent_member() {
 }
 
 #[test]
-fn check_finds_the_repeated_tokens_of_a_held_level() {
+fn check_finds_the_repeated_tokens_of_a_fixed_skip() {
     for incident in [Incident::WipeAll, Incident::RevertMajority, Incident::RevertAll] {
-        let outcome = simulate(2, incident, CLOCK_TOKENS - 1);
+        let outcome = simulate(2, incident, Skip::By(1_000));
         assert!(
             outcome.as_ref().is_err_and(|error| error.contains("follows token")),
             "{incident:?}: {outcome:?}"

@@ -16,6 +16,7 @@ use tenure_data::ids::{ClusterId, MemberId};
 use tenure_disk::store::Memory;
 use tenure_disk::wal::Wal;
 use tenure_disk::{FakeDisk, Loss};
+use tenure_state::raise::Skip;
 use tenured::config::Config;
 use tenured::node::{Leases, Reader, View, Watches, Writer};
 use tenured::raft::Consensus;
@@ -45,7 +46,7 @@ pub struct ClusterConfig {
     /// Members pass the admission to the cluster, and serve the gRPC API.
     pub is_complete: bool,
     pub quota_bytes: Option<u64>,
-    pub feature_level_max: u32,
+    pub revision_skip: Skip,
 }
 
 impl ClusterConfig {
@@ -60,7 +61,7 @@ impl ClusterConfig {
             election: ELECTION,
             is_complete: false,
             quota_bytes: None,
-            feature_level_max: tenure_state::level::LATEST,
+            revision_skip: Skip::Clock,
         }
     }
 }

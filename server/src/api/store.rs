@@ -236,25 +236,6 @@ impl ClientStore {
         self.0.store.authorizer().catch_up().await.map_err(status::from_error)
     }
 
-    /// Checks that all members support the feature level that `feature` needs.
-    pub async fn require_level(&self, level: u32, feature: &str) -> Result<(), Status> {
-        if self.0.store.has_level(level) {
-            return Ok(());
-        }
-
-        // This member may not have applied the new feature level yet, so catch up and check again.
-        self.catch_up().await?;
-        if self.0.store.has_level(level) {
-            return Ok(());
-        }
-
-        let text = format!(
-            "tenure: the cluster's feature level is too low for {feature}; upgrade all members first, and remove \
-             --max-feature-level"
-        );
-        Err(ErrorKind::Refused.status(Code::FailedPrecondition, text))
-    }
-
     /// Returns whether `author` lacks the role `root` while authentication is enabled.
     pub fn is_limited(&self, author: &Author) -> bool {
         self.0.store.authorizer().is_limited(author)

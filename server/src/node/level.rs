@@ -96,14 +96,14 @@ impl Levels {
         fetch_support(&self.peers, member).await
     }
 
-    /// Polls the members until one allows only a level below [`OLDEST`], and returns it with that level.
-    pub(super) async fn find_outdated_member(&self) -> (Member, u32) {
+    /// Polls the members until one allows only a level below [`OLDEST`], and returns it with its levels.
+    pub(super) async fn find_outdated_member(&self) -> (Member, Support) {
         loop {
             let members: Vec<Member> = self.view.machine().members().iter().cloned().collect();
             let levels = join_all(members.iter().map(|member| self.fetch(member.id))).await;
             for (member, support) in members.into_iter().zip(levels) {
-                if let Some(Support { allowed: allowed @ ..OLDEST, .. }) = support {
-                    return (member, allowed);
+                if let Some(support @ Support { allowed: ..OLDEST, .. }) = support {
+                    return (member, support);
                 }
             }
             tokio::time::sleep(BACKOFF_MIN).await;
@@ -307,19 +307,21 @@ mod tests {
 
     #[test]
     fn common_level_needs_a_quorum_and_above_the_oldest_all_started_members() {
+        const NEXT: u32 = OLDEST + 1;
+
         // Each member is a name, empty if it never started, and the level that it reported.
         let level = |second: (&str, Option<u32>), third| {
             let member = |(id, (name, level)): (u64, (&str, _))| {
-                let support = Option::map(level, |allowed| Support { allowed, supported: LATEST });
+                let support = Option::map(level, |allowed| Support { allowed, supported: NEXT });
                 (Member { id, name: name.to_owned(), ..Member::default() }, support)
             };
-            common_level(&[(1, ("a", Some(LATEST))), (2, second), (3, third)].map(member), &[1, 2, 3])
+            common_level(&[(1, ("a", Some(NEXT))), (2, second), (3, third)].map(member), &[1, 2, 3])
         };
 
-        assert_eq!(level(("b", Some(LATEST)), ("", None)), Some(LATEST));
-        assert_eq!(level(("b", Some(LATEST)), ("", Some(OLDEST))), Some(OLDEST));
-        assert_eq!(level(("b", Some(LATEST)), ("c", None)), Some(OLDEST));
-        assert_eq!(level(("b", Some(LATEST)), ("c", Some(OLDEST - 1))), None);
+        assert_eq!(level(("b", Some(NEXT)), ("", None)), Some(NEXT));
+        assert_eq!(level(("b", Some(NEXT)), ("", Some(OLDEST))), Some(OLDEST));
+        assert_eq!(level(("b", Some(NEXT)), ("c", None)), Some(OLDEST));
+        assert_eq!(level(("b", Some(NEXT)), ("c", Some(OLDEST - 1))), None);
         assert_eq!(level(("", None), ("", None)), None);
     }
 }

@@ -329,11 +329,6 @@ impl LocalStore {
         self.node.view.machine().revision()
     }
 
-    /// Returns whether the cluster has reached a feature level, as far as this member knows.
-    pub fn has_level(&self, level: u32) -> bool {
-        self.node.view.machine().level() >= level
-    }
-
     /// Returns a lease with its remaining time and, if requested, its keys. Returns `None` if it
     /// does not exist.
     pub async fn lease(&self, lease: i64, with_keys: bool) -> Result<Option<TimeToLive>, Failure> {

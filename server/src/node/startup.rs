@@ -7,6 +7,7 @@ use tenure_data::data_dir::{Identity, Origin};
 use tenure_data::ids::MemberId;
 use tenure_state::level::OLDEST;
 
+use super::level::Support;
 use super::{Node, StartError};
 use crate::joining::{self, Admission, Inquiry};
 use crate::peers::incarnations::Stage;
@@ -71,9 +72,13 @@ impl Node {
         tokio::select! {
             biased;
             result = self.wait_until_serviceable(member) => result,
-            (peer, level) = outdated => {
+            (peer, Support { allowed, supported }) = outdated => {
                 let member = if peer.name.is_empty() { MemberId(peer.id).to_string() } else { peer.name };
-                Err(StartError::OutdatedMember { member, level })
+                Err(if supported >= OLDEST {
+                    StartError::HeldLevel { member, level: allowed }
+                } else {
+                    StartError::OutdatedMember { member, level: supported }
+                })
             }
         }
     }
@@ -82,6 +87,7 @@ impl Node {
     async fn wait_until_serviceable(&self, member: MemberId) -> Result<(), StartError> {
         let leadership = self.consensus.leadership();
         let mut waited_ms = 0;
+        let mut has_logged_level = false;
         loop {
             let state = *leadership.borrow();
             let is_published =
@@ -95,6 +101,16 @@ impl Node {
             }
             if let Some(failure) = self.consensus.failure() {
                 return Err(StartError::new(failure));
+            }
+
+            if has_waited && !level_ready && !has_logged_level {
+                has_logged_level = true;
+                tracing::info!(
+                    current = self.levels.current(),
+                    required = OLDEST,
+                    "waiting for the leader to raise the feature level; if it runs an earlier version, start or \
+                     remove the members that are down"
+                );
             }
 
             tokio::time::sleep(POLL_INTERVAL).await;

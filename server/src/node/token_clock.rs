@@ -11,7 +11,6 @@ use tenure_proto::etcdserverpb::request_op::Request;
 use tenure_proto::internal::RevisionRaise;
 use tenure_proto::internal::command::Operation;
 use tenure_recipes::layout::InternalKey;
-use tenure_state::level::CLOCK_TOKENS;
 use tenure_state::raise::{self, Skip};
 use tokio::sync::{Semaphore, watch};
 
@@ -49,9 +48,8 @@ impl TokenClock {
     /// Returns whether the term in which a proposal would be written may lack its raise.
     fn is_due(&self) -> bool {
         let Leadership { term, leader, .. } = *self.leadership.borrow();
-        let machine = self.view.machine();
-        let follows_clock = machine.level() >= CLOCK_TOKENS && !matches!(self.skip, Skip::By(_));
-        follows_clock && (leader.is_none() || machine.raised_term() < term)
+        let follows_clock = !matches!(self.skip, Skip::By(_));
+        follows_clock && (leader.is_none() || self.view.machine().raised_term() < term)
     }
 
     async fn raise(&self) -> Result<(), Error> {

@@ -30,7 +30,7 @@ use crate::stored;
 pub const LATEST: u32 = 10;
 
 /// The lowest level at which this version serves, and shares a cluster with another version.
-pub const OLDEST: u32 = 8;
+pub const OLDEST: u32 = 10;
 
 /// Minimum level at which a proposal that reaches the log twice is applied only once: see
 /// [`crate::Machine::deduplicate_proposal`].
@@ -69,15 +69,12 @@ pub const EVENT_HISTORY: u32 = 7;
 /// Minimum level at which a lease can end with its last key: see [`crate::Lease::ends_with_keys`].
 pub const LEASES_END_WITH_KEYS: u32 = 7;
 
-/// Minimum level at which an election can list its replicas. Earlier versions would count and elect
-/// any candidate.
-pub const ELECTION_REPLICAS: u32 = 9;
-
 /// Minimum level at which raises of the revision are recorded, and each term has one before its
 /// first grant. Earlier versions would count the skipped revisions towards a retention.
 pub const CLOCK_TOKENS: u32 = 10;
 
-/// Minimum level at which the peer port requires a secret. Earlier versions do not send it.
+/// Minimum level at which the peer port requires a secret. Below it, a member must still accept an
+/// earlier version, which sends none, to catch up and learn that it cannot serve in this cluster.
 pub const PEER_SECRET: u32 = 10;
 
 /// Returns the minimum feature level at which a command may be proposed.

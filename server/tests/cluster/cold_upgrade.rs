@@ -16,11 +16,15 @@ fn start_earlier(size: usize, flags: &[&str]) -> Cluster {
     cluster
 }
 
-/// Starts three members of the earlier release below the oldest level, which recent releases must hold.
-async fn start_outdated() -> Cluster {
+/// Returns whether the earlier release supports the oldest level, and so must be held to stay below it.
+async fn is_earlier_recent() -> bool {
+    known_level(&start_earlier(1, &[])).await >= OLDEST
+}
+
+/// Starts members of the earlier release below the oldest level.
+async fn start_outdated(size: usize) -> Cluster {
     let limit = format!("--max-feature-level={}", OLDEST - 1);
-    let is_recent = known_level(&start_earlier(1, &[])).await >= OLDEST;
-    start_earlier(3, is_recent.then_some(limit.as_str()).as_slice())
+    start_earlier(size, is_earlier_recent().await.then_some(limit.as_str()).as_slice())
 }
 
 /// Writes keys with history, a leased key and a held lock.
@@ -82,7 +86,7 @@ fn stopped_members_of_earlier_release_start_with_all_data() {
 #[tokio::test]
 #[ignore = "needs an earlier release: TENURE_EARLIER=path/to/tenured"]
 async fn stopped_majority_of_earlier_release_serves_and_removes_its_dead_member() {
-    let mut cluster = start_outdated().await;
+    let mut cluster = start_outdated(3).await;
     let dead = own_id(&cluster.members[2]);
 
     upgrade_with_one_behind(&mut cluster, &[0, 1]);
@@ -96,7 +100,7 @@ async fn stopped_majority_of_earlier_release_serves_and_removes_its_dead_member(
 #[tokio::test]
 #[ignore = "needs an earlier release: TENURE_EARLIER=path/to/tenured"]
 async fn member_exits_beside_outdated_earlier_release_and_can_return_to_it() {
-    let mut cluster = start_outdated().await;
+    let mut cluster = start_outdated(3).await;
     write_key(&cluster.members[0]);
     let member = &mut cluster.members[2];
     member.stop();
@@ -108,7 +112,12 @@ async fn member_exits_beside_outdated_earlier_release_and_can_return_to_it() {
 
     assert_eq!(member.wait_for_exit(), Some(1));
     let log = member.latest_log();
-    for text in ["allows only feature level", "stop all members", "one release at a time"] {
+    let texts = if is_earlier_recent().await {
+        ["holds the cluster at feature level", "start the former version", "without --max-feature-level"]
+    } else {
+        ["supports only feature level", "stop all members", "one release at a time"]
+    };
+    for text in texts {
         assert!(log.contains(text), "{log}");
     }
     assert!(!log.contains("ready to serve"), "{log}");
@@ -117,4 +126,22 @@ async fn member_exits_beside_outdated_earlier_release_and_can_return_to_it() {
     member.restart();
     assert!(has_key(member));
     cluster.members.iter().for_each(write_key);
+}
+
+#[tokio::test]
+#[ignore = "needs an earlier release: TENURE_EARLIER=path/to/tenured"]
+async fn single_member_of_earlier_release_starts_with_all_data_and_raises_its_level() {
+    let mut cluster = start_outdated(1).await;
+    let member = &mut cluster.members[0];
+    write_data(member, "AAAA");
+    let expected = read_data(member);
+    member.kill();
+
+    member.launch.program = Launch::program_under_test();
+    member.launch.extra_flags.clear();
+    member.restart();
+
+    assert_eq!(read_data(member), expected);
+    write_data(member, "BBBB");
+    wait_for_level(&cluster, LATEST);
 }

@@ -79,7 +79,7 @@ async fn founder_killed_during_registration_can_restart() {
     let mut cluster = Cluster::prepared(3, &[]);
 
     // Member 2 responds without joining, which lets member 0 create its log.
-    StandIn::start(&cluster.members[2], LATEST);
+    StandIn::start(&cluster.members[2], LATEST, LATEST);
     init(&cluster.members[0]);
     cluster.members[0].spawn();
     wait_for_log(&cluster.members[0], "starting for the first time");

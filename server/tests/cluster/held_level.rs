@@ -22,7 +22,8 @@ use super::support::{
     wait_for_snapshot, write_key,
 };
 
-const HELD: u32 = LATEST - 1;
+/// The lowest level that can be held. It is also the highest until a new one follows a release.
+const HELD: u32 = OLDEST;
 
 fn limit_flag(level: u32) -> String {
     format!("--max-feature-level={level}")
@@ -61,7 +62,9 @@ async fn max_feature_level_on_one_member_limits_the_cluster_until_removed() {
     wait_for_level(&cluster, HELD);
 
     move_leader(&cluster, 1).await;
-    wait_for_log(&cluster.members[1], "a member has --max-feature-level set");
+    if HELD < LATEST {
+        wait_for_log(&cluster.members[1], "a member has --max-feature-level set");
+    }
     cluster.members.iter().for_each(write_key);
     assert_eq!(level_gauges(&cluster.members[0]), [HELD, HELD, LATEST]);
     assert_eq!(level_gauges(&cluster.members[1]), [HELD, LATEST, LATEST]);
@@ -82,7 +85,7 @@ fn member_with_lower_max_feature_level_joins_without_lowering_the_level() {
     cluster.members[added].restart();
 
     wait_for_any_log(&cluster, "promoted a new member to voter");
-    assert!(cluster.members[added].log().contains("is above --max-feature-level"));
+    assert_eq!(cluster.members[added].log().contains("is above --max-feature-level"), HELD < LATEST);
     assert!(!cluster.members[0].log().contains("it cannot join"));
     assert_eq!(level_gauges(&cluster.members[added]), [LATEST, HELD, LATEST]);
 }

@@ -7,11 +7,13 @@ use serde_json::json;
 use tenure_data::entry::Proposal;
 use tenure_disk::Files;
 use tenure_disk::wal::{Wal, WalOptions};
+use tenure_grpc::internal::audit_client::AuditClient;
 use tenure_grpc::internal::feature_level_client::FeatureLevelClient;
-use tenure_harness::{Cluster, Launch, Server, earlier_level, earlier_program, eventually, post};
-use tenure_proto::internal::KnownLevelRequest;
+use tenure_harness::{Cluster, Launch, Server, earlier_level, earlier_program, eventually};
+use tenure_proto::internal::history_sum_response::Outcome;
+use tenure_proto::internal::{HistorySumRequest, KnownLevelRequest};
 use tenure_state::level::{self, LATEST, OLDEST};
-use tonic::Request;
+use tonic::{Code, Request};
 
 use super::rpcs::call_all;
 use super::stand_in::StandIn;
@@ -23,11 +25,11 @@ use super::support::{
 const FLAGS: [&str; 3] = ["--strict-reconfig-check=false", "--bcrypt-cost=4", "--election-timeout=2000"];
 
 /// Starts a cluster whose last founder is a stand-in that reports `level`.
-fn cluster_at_level(size: usize, level: u32) -> (Cluster, Arc<StandIn>) {
+fn cluster_at_level(size: usize, level: u32) -> Cluster {
     let mut cluster = Cluster::prepared(size, &FLAGS);
-    let reported = StandIn::start(&cluster.members[size - 1], level);
+    StandIn::start(&cluster.members[size - 1], level, level);
     cluster.start_members(&(0..size - 1).collect::<Vec<_>>());
-    (cluster, reported)
+    cluster
 }
 
 /// Compares history, leases, alarms and members.
@@ -66,8 +68,8 @@ pub fn level_of_log(member: &mut Server) -> u32 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes too long for the default run"]
 async fn no_rpc_proposes_a_command_above_the_feature_level() {
-    for level in [OLDEST, LATEST] {
-        let (mut cluster, _) = cluster_at_level(3, level);
+    for level in OLDEST..=LATEST {
+        let mut cluster = cluster_at_level(3, level);
         wait_for_level(&cluster, level);
         call_all(&cluster.members[0], level, "first").await;
         call_all(&cluster.members[1], level, "second").await;
@@ -78,32 +80,30 @@ async fn no_rpc_proposes_a_command_above_the_feature_level() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes too long for the default run"]
-async fn lagging_follower_accepts_commands_of_raised_level() {
-    let (cluster, reported) = cluster_at_level(5, OLDEST);
-    let leader = cluster.leader().await;
-    let follower = &cluster.members[(leader + 1) % 4];
-    let policy = json!({"name": "db", "set": {"replicas": {"ids": ["a", "b", "c"]}}});
-    let (_, refusal) = post(follower.launch.client_port, "/v1/elections/policy", &policy.to_string());
-    assert!(refusal.contains("upgrade all members first"), "{refusal}");
+async fn founders_exit_and_name_the_step_beside_a_member_below_the_oldest_level() {
+    let below = OLDEST - 1;
+    for (supported, cause, step) in [
+        (OLDEST, "holds the cluster at", "without --max-feature-level"),
+        (below, "supports only", "stop all members"),
+    ] {
+        let mut cluster = Cluster::prepared(3, &[]);
+        StandIn::start(&cluster.members[2], below, supported);
+        let founders = &mut cluster.members[..2];
+        founders.iter_mut().for_each(Server::spawn);
 
-    // The follower reports its level as soon as it resumes, while it still has these entries to
-    // fetch.
-    follower.freeze();
-    for _ in 0..12 {
-        call(&cluster.members[leader], "/v3/kv/put", &json!({"key": "a2V5", "value": "A".repeat(1 << 20)}));
+        // The first exit can cost the other founder its quorum.
+        let exited = eventually("an exit", TIMEOUT, || founders.iter_mut().position(|one| !one.is_running()));
+        assert_eq!(founders[exited].wait_for_exit(), Some(1));
+        let log = founders[exited].log();
+        assert!(log.contains(&format!("{cause} feature level {below}")) && log.contains(step), "{log}");
+        assert!(founders.iter().all(|founder| !founder.log().contains("ready to serve")));
     }
-
-    reported.set_level(LATEST);
-    follower.resume();
-    wait_for_level(&cluster, LATEST);
-    call(follower, "/v1/elections/policy", &policy);
 }
 
-/// Returns the highest level that member 0 knows.
-pub async fn known_level(cluster: &Cluster) -> u32 {
+/// Returns a request of member 0 to its own peer port.
+async fn peer_request<T>(cluster: &Cluster, message: T) -> Request<T> {
     let header = cluster.status(0).await.unwrap().header.unwrap();
-    let mut request = Request::new(KnownLevelRequest {});
+    let mut request = Request::new(message);
     for (name, id) in [
         ("tenure-cluster", header.cluster_id),
         ("tenure-from", header.member_id),
@@ -111,9 +111,27 @@ pub async fn known_level(cluster: &Cluster) -> u32 {
     ] {
         request.metadata_mut().insert(name, format!("{id:x}").parse().unwrap());
     }
+    request
+}
 
+/// Returns the highest level that member 0 knows.
+pub async fn known_level(cluster: &Cluster) -> u32 {
+    let request = peer_request(cluster, KnownLevelRequest {}).await;
     let mut client = FeatureLevelClient::connect(cluster.members[0].launch.peer_url()).await.unwrap();
     client.known_level(request).await.map_or(0, |response| response.get_ref().level)
+}
+
+#[tokio::test]
+async fn checksum_of_the_history_of_internal_keys_is_refused() {
+    let cluster = Cluster::start(1);
+    let mut client = AuditClient::connect(cluster.members[0].launch.peer_url()).await.unwrap();
+    let mut sum = async |internal_values| {
+        let message = HistorySumRequest { upto: 1, internal_values, ..Default::default() };
+        client.sum_history(peer_request(&cluster, message).await).await
+    };
+
+    assert!(matches!(sum(true).await.unwrap().into_inner().outcome, Some(Outcome::Sum(_))));
+    assert_eq!(sum(false).await.unwrap_err().code(), Code::FailedPrecondition);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

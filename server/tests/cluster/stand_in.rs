@@ -1,7 +1,6 @@
-//! A stand-in for a member that never starts. It says that it is empty, and reports a feature level.
+//! A stand-in for a member that never starts. It says that it is empty, and reports feature levels.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 
 use tenure_grpc::internal::feature_level_server::{FeatureLevel, FeatureLevelServer};
 use tenure_grpc::internal::joining_server::{Joining, JoiningServer};
@@ -14,26 +13,22 @@ use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status};
 
 pub struct StandIn {
-    level: AtomicU32,
+    allowed: u32,
+    supported: u32,
 }
 
 impl StandIn {
     /// Serves the peer port of `member` until the test's runtime ends.
-    pub fn start(member: &Server, level: u32) -> Arc<StandIn> {
-        let stand_in = Arc::new(StandIn { level: AtomicU32::new(level) });
+    pub fn start(member: &Server, allowed: u32, supported: u32) {
+        let stand_in = Arc::new(StandIn { allowed, supported });
         let incoming = TcpIncoming::bind(([127, 0, 0, 1], member.launch.peer_port).into()).unwrap();
         let services = Services::new([
             ServiceEntry::new(FeatureLevelServer::from_arc(stand_in.clone())),
-            ServiceEntry::new(JoiningServer::from_arc(stand_in.clone())),
+            ServiceEntry::new(JoiningServer::from_arc(stand_in)),
         ]);
         tokio::spawn(async {
             tonic::transport::Server::builder().serve_with_incoming(services, incoming).await
         });
-        stand_in
-    }
-
-    pub fn set_level(&self, level: u32) {
-        self.level.store(level, Ordering::Relaxed);
     }
 }
 
@@ -43,7 +38,9 @@ impl FeatureLevel for StandIn {
         &self,
         _: Request<KnownLevelRequest>,
     ) -> Result<Response<KnownLevelResponse>, Status> {
-        Ok(Response::new(KnownLevelResponse { level: self.level.load(Ordering::Relaxed) }))
+        let mut response = Response::new(KnownLevelResponse { level: self.allowed });
+        response.metadata_mut().insert("tenure-supported-level", self.supported.into());
+        Ok(response)
     }
 }
 

@@ -8,7 +8,6 @@ use tenure_grpc::etcdserverpb::watch_client::WatchClient;
 use tenure_harness::{Cluster, Server, eventually, post};
 use tenure_proto::etcdserverpb::watch_request::RequestUnion;
 use tenure_proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
-use tenure_state::level::CLOCK_TOKENS;
 use tenure_state::raise::TICKS;
 use tokio_stream::StreamExt;
 
@@ -79,11 +78,9 @@ fn only_grants_of_locks_and_elections_cause_a_jump() {
 }
 
 #[test]
-fn fixed_skip_and_held_level_keep_tokens_small() {
-    for flag in ["--revision-skip=1000000".to_owned(), format!("--max-feature-level={}", CLOCK_TOKENS - 1)] {
-        let token = lock(&Server::start_with(&[&flag]));
-        assert!(token < 100, "{flag}: {token}");
-    }
+fn fixed_skip_keeps_tokens_small() {
+    let token = lock(&Server::start_with(&["--revision-skip=1000000"]));
+    assert!(token < 100, "{token}");
 }
 
 #[tokio::test]

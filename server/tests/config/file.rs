@@ -186,13 +186,16 @@ fn root_password_is_read_as_editors_save_it_or_refused_without_being_shown() {
 
 #[test]
 fn feature_level_limit_applies_beside_a_config_file() {
-    let by_flag = run_with("--config-file t.yml --max-feature-level 8", &[], "name: y");
-    let by_variable = run_with("--config-file t.yml", &[("TENURE_MAX_FEATURE_LEVEL", "8")], "name: y");
-
-    for (config, warnings) in [by_flag, by_variable] {
-        assert_eq!(config.membership.feature_level_max, 8);
-        assert!(warnings.is_empty(), "{warnings:?}");
+    // An accepted limit may equal the default, so only a refusal shows that the limit was read.
+    let by_flag = read("--config-file t.yml --max-feature-level 9", &[], "name: y");
+    let by_variable = read("--config-file t.yml", &[("TENURE_MAX_FEATURE_LEVEL", "9")], "name: y");
+    for error in [by_flag, by_variable].map(|outcome| outcome.unwrap_err().to_string()) {
+        assert!(error.starts_with("--max-feature-level must be at least"), "{error}");
     }
+
+    let (config, warnings) = run_with("--config-file t.yml --max-feature-level 10", &[], "name: y");
+    assert_eq!(config.membership.feature_level_max, 10);
+    assert!(warnings.is_empty(), "{warnings:?}");
 }
 
 #[test]

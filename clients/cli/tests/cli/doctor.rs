@@ -278,8 +278,11 @@ fn doctor_finds_expiring_certificates() {
 }
 
 #[test]
-fn doctor_reports_a_feature_level_limited_by_flag() {
-    let cluster = Cluster::start_with(1, &["--max-feature-level", "8"]);
+#[ignore = "needs an earlier release in TENURE_EARLIER"]
+fn doctor_reports_the_held_feature_level_of_an_earlier_release() {
+    let mut cluster = Cluster::prepared(1, &[&format!("--max-feature-level={}", earlier_level() - 1)]);
+    cluster.members[0].launch.program = earlier_program();
+    cluster.start_all();
     expect_findings(&cluster.members[0].endpoint(), &[], &["feature-level-held"]);
 }
 

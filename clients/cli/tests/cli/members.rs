@@ -177,7 +177,7 @@ fn member_subcommands_accept_names() {
 
 #[test]
 fn move_leader_warns_only_if_priorities_will_reverse_it() {
-    let mut cluster = Cluster::prepared(2, &["--max-feature-level=8", "--election-timeout=2000"]);
+    let mut cluster = Cluster::prepared(2, &["--max-feature-level=10", "--election-timeout=2000"]);
     cluster.members[0].launch.extra_flags.push("--leader-priority=7".to_owned());
     cluster.start_all();
     let endpoint = cluster.members[0].endpoint();
@@ -195,12 +195,12 @@ fn move_leader_warns_only_if_priorities_will_reverse_it() {
 
     let status = eventually("the feature level", TIMEOUT, || {
         let statuses: Value = serde_json::from_str(&run(&cluster, "endpoint status -o json")).unwrap();
-        Some(statuses[0].clone()).filter(|status| status["featureLevel"] == 8)
+        Some(statuses[0].clone()).filter(|status| status["featureLevel"] == 10)
     });
     assert_eq!(status["tenureVersion"], env!("CARGO_PKG_VERSION"));
-    assert_eq!([&status["leaderPriority"], &status["featureLevelLimit"]], [7, 8]);
+    assert_eq!([&status["leaderPriority"], &status["featureLevelLimit"]], [7, 10]);
     let table = run(&cluster, "endpoint status");
-    assert!(table.split_whitespace().rev().take(2).eq(["8", env!("CARGO_PKG_VERSION")]), "{table}");
+    assert!(table.split_whitespace().rev().take(2).eq(["10", env!("CARGO_PKG_VERSION")]), "{table}");
 }
 
 #[test]

@@ -280,7 +280,7 @@ async fn revision_in_microseconds_stays_on_its_scale() {
 
 #[tokio::test]
 async fn recovery_raises_the_revision_while_the_feature_level_is_held() {
-    const HELD: &str = "--max-feature-level=8";
+    const HELD: &str = "--max-feature-level=10";
     let mut server = Cluster::start_with(1, &[HELD]).members.remove(0);
     let previous = token(&server);
 

@@ -14,7 +14,6 @@ use tenure_disk::store::{Memory, Store, StoreOptions};
 use tenure_disk::wal::{Wal, WalOptions, Workers};
 use tenure_disk::{Disk, FakeDisk};
 use tenure_state::LessorLimits;
-use tenure_state::raise::Skip;
 use tenured::joining::{self, Founding, Inquiry};
 use tenured::metrics::{Meters, Registry};
 use tenured::node::{Node, Pace, Retention, Rules, Settings};
@@ -252,8 +251,8 @@ impl MemberTask {
             corruption_check_interval: Duration::ZERO,
             token: identity.token.clone(),
             membership: Rules { strict: true, learners_max: 1 },
-            feature_level_max: self.config.feature_level_max,
-            revision_skip: Skip::Clock,
+            feature_level_max: tenure_state::level::LATEST,
+            revision_skip: self.config.revision_skip,
             leader_priority: 0,
         }
     }

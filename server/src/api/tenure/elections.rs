@@ -14,7 +14,7 @@ use tenure_proto::tenure::v1::election_event::{self, Event};
 use tenure_proto::tenure::v1::*;
 use tenure_recipes::election::{self, Campaign, Observation};
 use tenure_recipes::{Cause, Error, Failure};
-use tenure_state::{Revision, level};
+use tenure_state::Revision;
 use tokio::sync::oneshot;
 use tonic::{Code, Request, Response, Status};
 
@@ -210,9 +210,6 @@ impl ElectionsApi for ElectionsService {
         };
         let store = self.store.open(&author, claims).await?;
         if let ElectionPolicyRequest { name, set: Some(policy) } = request.get_ref() {
-            if policy.replicas.as_ref().is_some_and(|replicas| !replicas.ids.is_empty()) {
-                self.store.require_level(level::ELECTION_REPLICAS, "lists of replicas").await?;
-            }
             elections(&store).check_quorum(name, policy).await.map_err(reason::from_error)?;
         }
 
