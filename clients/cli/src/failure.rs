@@ -77,7 +77,7 @@ const REMEDIES: [(&str, &str); 10] = [
     ("unknown service etcdserverpb.", "the endpoint may be a peer port; use the member's client URL"),
     (
         "unknown service tenure.v1.",
-        "the endpoint may be a peer port, or belong to etcd or an older Tenure; use the member's client URL",
+        "the endpoint may be a peer port, or belong to etcd; use the member's client URL",
     ),
 ];
 

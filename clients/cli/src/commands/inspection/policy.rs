@@ -279,19 +279,9 @@ impl Election {
         if policy != before {
             policy = admin.election_policy(request(Some(policy))).await?.policy.unwrap_or_default();
         }
-        if replicas.as_ref().is_some_and(|ids| ids != replica_ids(&policy)) {
-            return Err(Failure::failed(
-                "the replicas were not set: a member runs an earlier version without lists of replicas; upgrade all members first",
-            ));
-        }
 
-        if self.after_epoch.is_some() || replicas.is_some_and(|ids| !ids.is_empty()) {
+        if replicas.is_some_and(|ids| !ids.is_empty()) {
             let state = admin.election(ElectionLeaderRequest { name: self.name, detail: false }).await?;
-            if state.term.as_ref().map(|term| term.epoch) < self.after_epoch {
-                return Err(Failure::failed(
-                    "no epoch was skipped: a member runs an earlier version; upgrade it",
-                ));
-            }
             let leader = state.term.filter(|_| !state.vacant).and_then(|term| term.leader);
             if let Some(leader) = leader
                 .filter(|leader| policy.replicas.is_some() && !replica_ids(&policy).contains(&leader.id))
