@@ -148,11 +148,6 @@ impl CensusBuilder {
         }
     }
 
-    /// Returns whether an instance of the service that is being counted has an `alive` key.
-    pub(crate) fn is_alive(&self, id: &str) -> bool {
-        self.alive.contains(id)
-    }
-
     pub(crate) fn counts(&self) -> Census {
         self.census.clone()
     }

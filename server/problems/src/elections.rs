@@ -298,7 +298,7 @@ fn unready_leader(name: &str, term: &ElectionTerm, now_unix_ms: i64) -> Option<P
 }
 
 fn overdue_stop(name: &str, term: &ElectionTerm, now_unix_ms: i64) -> Option<Problem> {
-    // A member of 0.7.0 stores no time, and marks only stops that are overdue.
+    // A term that version 0.7.0 stored has no time, and is marked only if its stop is overdue.
     let since_unix_ms = term.stopping_unix_ms;
     let is_overdue = term.stopping && (since_unix_ms == 0 || is_long_ago(since_unix_ms, now_unix_ms));
 

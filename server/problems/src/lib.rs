@@ -190,7 +190,7 @@ impl Examination {
         self.census.add(&key, value);
 
         let now = self.now_unix_ms;
-        let Examination { census, elections, locks, services, departures, .. } = self;
+        let Examination { elections, locks, services, departures, .. } = self;
         match &key {
             InternalKey::Election(name, ElectionKey::Candidate { .. }) => {
                 with(value(), |candidate| elections.add_candidate(name, candidate));
@@ -216,8 +216,8 @@ impl Examination {
                 with(value(), |record| services.add_departure(&record, now));
             }
             InternalKey::Losses(name) => with(value(), |losses| services.add_losses(name, &losses)),
-            InternalKey::Registry(RegistryKey::Instance { kind: InstanceKey::Instance, id, .. }) => {
-                with(value(), |record| services.add_instance(&record, census.is_alive(id), now));
+            InternalKey::Registry(RegistryKey::Instance { kind: InstanceKey::Instance, .. }) => {
+                with(value(), |record| services.add_instance(&record, now));
             }
             InternalKey::Registry(RegistryKey::Service { service, kind: ServiceKey::Protection }) => {
                 with(value(), |protection| services.add_protection(service, protection));

@@ -95,7 +95,7 @@ impl Services {
     }
 
     /// Adds an instance. The drains of hosts and the departures must have been added before.
-    pub fn add_instance(&mut self, record: &InstanceRecord, is_alive: bool, now_unix_ms: i64) {
+    pub fn add_instance(&mut self, record: &InstanceRecord, now_unix_ms: i64) {
         let Some(registration) = record.registration.as_ref().filter(|_| !record.failed) else { return };
         let name = &registration.service;
         let hosts = host_names(registration);
@@ -104,8 +104,7 @@ impl Services {
         let since_unix_ms = record.health_since_unix_ms;
         let is_starting = is_starting(record);
         let is_stuck = now_unix_ms.saturating_sub(since_unix_ms) >= PATIENCE_MS;
-        // A member of an earlier version revives an instance without removing the mark.
-        let is_lost = record.lost || record.silent && !is_alive;
+        let is_lost = record.lost || record.silent;
         let is_failing = is_lost || if is_starting { is_stuck } else { record.health() == Health::Critical };
         if !is_failing {
             self.working.insert(hosts.clone());
