@@ -123,8 +123,7 @@ impl Slot {
         let is_same_slot = !self.is_named && (run.slot, run.period_s) == (self.start, self.period_s);
         let is_later = self.trigger_unix_ms.saturating_sub(run.trigger_unix_ms?) > GRACE_S * 1_000;
 
-        // A library of 0.7.0 records the result of a running job only over an unchanged record.
-        (is_same_slot && is_later && self.is_done_by(run) && run.state != RunState::Started)
+        (is_same_slot && is_later && self.is_done_by(run))
             .then(|| Record { trigger_unix_ms: Some(self.trigger_unix_ms), ..run.clone() })
     }
 

@@ -119,6 +119,23 @@ async fn skipped_trigger_replaces_the_time_of_an_earlier_run_by_hand() {
     assert_eq!(missed(&stored_run(&member), hour_ms(24 + 15)), None);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn trigger_that_is_skipped_during_a_run_by_hand_keeps_its_time_beside_the_result() {
+    let member = Single::start(&[]);
+    let client = tenure_client::Client::connect(&member.address()).unwrap();
+    let hour_ms = |hour: i64| (1_719_792_000 + hour * 3_600) * 1_000;
+    let job = |hour| {
+        client.lock("job").once_per(std::time::Duration::from_secs(86_400)).triggered_at(hour_ms(hour))
+    };
+
+    let work = async |_, _| job(23).run(async |_, _| Err::<(), _>("the slot ran twice")).await.map(drop);
+    let outcome = job(14).run(work).await.unwrap();
+
+    assert!(matches!(outcome, tenure_client::OnceOutcome::Ran(_)));
+    assert_eq!(last_run(&member, "job")["state"], "succeeded");
+    assert_eq!(stored_run(&member).trigger_unix_ms, Some(hour_ms(23)));
+}
+
 #[test]
 fn rerun_makes_up_the_latest_missed_slot() {
     let member = Single::start(&[]);
