@@ -552,7 +552,7 @@ impl Client {
     }
 }
 
-/// Sends a probe. Also succeeds if it is refused for good, as by an older server or a proxy.
+/// Sends a probe. Also succeeds if it is refused for good, as by etcd or a proxy.
 async fn expect_response(channel: Channel) -> Result<Response<()>, Status> {
     match MembersClient::new(channel).probe(ProbeRequest {}).await {
         Err(status) if !matches!(Fault::from_status(&status), Fault::Definite(_)) => Err(status),

@@ -1,5 +1,5 @@
-//! Reads a server's retry hints. For proxies, etcd and Tenure 0.2.0, which send none, derives them
-//! from the error. `clients/conformance/retries.json` specifies both for all libraries.
+//! Reads a server's retry hints. For proxies and etcd, which send none, derives them from the
+//! error. `clients/conformance/retries.json` specifies both for all libraries.
 
 use tenure_proto::EtcdError;
 use tonic::body::Body;

@@ -94,7 +94,7 @@ impl Pool {
         }
     }
 
-    /// Returns the first other address at which a voter of this cluster, or an older server, responds.
+    /// Returns the first other address at which a voter of this cluster, or a member of etcd, responds.
     async fn first_responder(&self, route: Route) -> Option<Alternative> {
         let mut probes = FuturesUnordered::new();
         for alternative in self.alternatives(route).await {
