@@ -95,7 +95,7 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} cannot connect to the leader: check firewalls, DNS and peer URLs.'
           runbook_url: 'docs/troubleshooting.md#there-is-no-leader'
-      # Orderly transfers, as in a rolling restart, do not count. etcd and versions before 0.7.0 cannot tell them apart.
+      # Orderly transfers, as in a rolling restart, do not count. etcd cannot tell them apart.
       - alert: TenureHighNumberOfLeaderChanges
         expr: '(sum by (job) (increase(tenure_leader_failovers_total{job=~".*(tenure|etcd).*"}[15m]) + increase(tenure_leader_handovers_total[15m])) or max by (job) (increase(etcd_server_leader_changes_seen_total{job=~".*(tenure|etcd).*"}[15m]))) >= 4'
         for: 0m
@@ -104,7 +104,7 @@ groups:
         annotations:
           summary: '{{ $value }} leader changes in 15 minutes: check the disks and the network of the members.'
           runbook_url: 'docs/troubleshooting.md#the-leader-changes-often'
-      # Version 0.2.0 reports the size of the current records as the size in use.
+      # For etcd, the size in use stands in for that of the current records.
       - alert: TenureHistoryOutweighsData
         expr: '((tenure_store_live_bytes{job=~".*(tenure|etcd).*"} or etcd_mvcc_db_total_size_in_use_in_bytes{job=~".*(tenure|etcd).*"}) / etcd_mvcc_db_total_size_in_bytes{job=~".*(tenure|etcd).*"} < 0.5) and (etcd_mvcc_db_total_size_in_bytes{job=~".*(tenure|etcd).*"} > 104857600) and ((tenure_compact_when_full{job=~".*(tenure|etcd).*"} or 0 * etcd_mvcc_db_total_size_in_bytes{job=~".*(tenure|etcd).*"}) < 1)'
         for: 10m

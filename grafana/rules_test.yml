@@ -185,23 +185,23 @@ tests:
         exp_samples:
           - {labels: '{alertname="TenureClusterVanished", job="tenure"}', value: 1}
 
-  # History outweighs the data on `new` and on `old`, which runs version 0.2.0.
+  # History outweighs the data on `tenure` and on `etcd`, which lacks Tenure's metrics.
   - interval: 1m
     input_series:
       - {series: 'up{job="tenure", instance="a"}', values: '1x20'}
-      - {series: 'etcd_mvcc_db_total_size_in_bytes{job="tenure", instance="new"}', values: '1e9x20'}
-      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{job="tenure", instance="new"}', values: '1e9x20'}
-      - {series: 'tenure_store_live_bytes{job="tenure", instance="new"}', values: '1e8x20'}
-      - {series: 'etcd_mvcc_db_total_size_in_bytes{job="tenure", instance="old"}', values: '1e9x20'}
-      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{job="tenure", instance="old"}', values: '1e8x20'}
+      - {series: 'etcd_mvcc_db_total_size_in_bytes{job="tenure", instance="tenure"}', values: '1e9x20'}
+      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{job="tenure", instance="tenure"}', values: '1e9x20'}
+      - {series: 'tenure_store_live_bytes{job="tenure", instance="tenure"}', values: '1e8x20'}
+      - {series: 'etcd_mvcc_db_total_size_in_bytes{job="tenure", instance="etcd"}', values: '1e9x20'}
+      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{job="tenure", instance="etcd"}', values: '1e8x20'}
       - {series: 'etcd_mvcc_db_total_size_in_bytes{job="tenure", instance="compacted"}', values: '1e9x20'}
       - {series: 'tenure_store_live_bytes{job="tenure", instance="compacted"}', values: '9e8x20'}
     promql_expr_test:
       - expr: 'count by (instance) (ALERTS{alertname="TenureHistoryOutweighsData", alertstate="firing"})'
         eval_time: 20m
         exp_samples:
-          - {labels: '{instance="new"}', value: 1}
-          - {labels: '{instance="old"}', value: 1}
+          - {labels: '{instance="tenure"}', value: 1}
+          - {labels: '{instance="etcd"}', value: 1}
 
   # Jobs with and without names recover after ten minutes. A member that lags raises no alert.
   - interval: 1m

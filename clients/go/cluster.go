@@ -59,7 +59,7 @@ type cluster struct {
 type mismatch struct {
 	id       uint64
 	revision int64
-	// executed is set if the member did not refuse the request. Older servers ignore the ID in it.
+	// executed is set if the member did not refuse the request. etcd ignores the ID in it.
 	executed bool
 	// lacksDescent is set if a refusal does not say that its cluster was recovered from the pinned one.
 	lacksDescent bool

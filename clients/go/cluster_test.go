@@ -35,7 +35,7 @@ func withoutClusterID(ctx context.Context) context.Context {
 }
 
 // bothServers runs a test with a server that refuses requests for another cluster, and with one that
-// executes them, as 0.2.0 and etcd do. The error is the outcome of such a write.
+// executes them, as etcd does. The error is the outcome of such a write.
 func bothServers(t *testing.T, test func(t *testing.T, outcome error, options ...tenure.Option)) {
 	t.Run("refusing", func(t *testing.T) { test(t, tenure.ErrUnavailable) })
 	t.Run("ignoring", func(t *testing.T) {

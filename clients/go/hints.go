@@ -1,4 +1,4 @@
-// What to do after an error: the server's retry hints, or a fallback for proxies, etcd and Tenure 0.2.0.
+// What to do after an error: the server's retry hints, or a fallback for proxies and etcd.
 // clients/conformance/retries.json has the samples.
 
 package tenure

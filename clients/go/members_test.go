@@ -201,7 +201,7 @@ func TestOrderedEndpointsKeepASlowMember(t *testing.T) {
 	equal(t, members.path("Range"), strings.Repeat("a", 20))
 }
 
-// silenceFirst hangs a, and lets only c answer probes, as an earlier version does. A mere timeout would
+// silenceFirst hangs a, and lets only c answer probes, as etcd does. A mere timeout would
 // lead to b.
 func (m *trio) silenceFirst() func() {
 	m.fail("b/Probe", codes.Unavailable)

@@ -131,7 +131,7 @@ func (c *Client) firstToRespond(ctx context.Context, members []*member) *member 
 	results := make(chan *member, len(members))
 	for _, m := range members {
 		go func() {
-			// etcd and Tenure up to 0.3.0 lack the method.
+			// etcd lacks the method.
 			if _, err := c.probe(ctx, m); err == nil || status.Code(err) == codes.Unimplemented {
 				results <- m
 			} else {

@@ -1,7 +1,7 @@
 """Restores under a running client, and endpoints that lead to two clusters.
 
 Each test runs twice: as the server is, and with the cluster ID removed from all requests, which is how
-etcd and Tenure 0.2.0 treat them.
+etcd treats them.
 """
 
 import asyncio

@@ -107,7 +107,7 @@ impl FailureDetector {
         is_transfer: bool,
     ) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
         // The message does not name the leader that transfers, so it counts for the current one.
-        // Candidates of earlier versions do not mark their requests against a suspected leader.
+        // A candidate that campaigns after its timeout or a restart does not mark its request.
         let vote = self.raft.metrics().borrow_watched().vote;
         request.leadership_transfer_from = (is_transfer || self.suspects(vote)).then_some(vote);
         self.raft.vote(request).await

@@ -444,7 +444,7 @@ class Cluster:
         """Return a response, or one message of a stream, only if it belongs to `timeline`."""
         message = decode(status, headers, body)
 
-        # etcd and Tenure 0.2.0 ignore the ID in a request, so they have executed it.
+        # etcd ignores the ID in a request, so it has executed it.
         self.pin.observe(cluster_id_of(message), revision_of(message), True)
         if timeline.ended.reason:
             raise Fault(timeline.ended.reason, True)

@@ -14,7 +14,7 @@ from .responses import Fault, Mismatch, decode
 from .timeline import Timeline
 
 PROBE_TIMEOUT = 2.0
-#: HTTP statuses of etcd and of Tenure up to 0.3.0, which lack the method.
+#: HTTP statuses of etcd, which lacks the method.
 _UNKNOWN_METHOD = (404, 501)
 _UNIMPLEMENTED = 12
 

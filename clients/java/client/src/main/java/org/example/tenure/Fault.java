@@ -60,7 +60,7 @@ final class Fault extends RuntimeException {
     return classify(error, headers).deniedIf(codeOf(error) == PERMISSION_DENIED);
   }
 
-  /** Classifies a gRPC status by its hints, or else by the fallback for Tenure 0.2.0. */
+  /** Classifies a gRPC status by its hints, or else by the fallback for proxies and etcd. */
   private static Fault classify(Json error, Json headers) {
     String text = error.text("message");
     String reason = error.first("details").text("reason");

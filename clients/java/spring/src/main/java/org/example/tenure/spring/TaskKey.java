@@ -19,9 +19,8 @@ import org.example.tenure.TenureException;
  * One run's use of the key that says until when a ShedLock task must not start, like the column
  * {@code lock_until} of the JDBC provider.
  *
- * <p>The value is nothing but a time, which version 0.3.0 also obeys. Its digits below the
- * millisecond come from the fencing token, so a run recognizes its value after it has lost its
- * lock. One thread uses it at a time.
+ * <p>The value is nothing but a time. Its digits below the millisecond come from the fencing token,
+ * so a run recognizes its value after it has lost its lock. One thread uses it at a time.
  */
 final class TaskKey {
   private static final Log LOG = LogFactory.getLog(TenureLockProvider.class);
