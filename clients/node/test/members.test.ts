@@ -58,8 +58,8 @@ for (const winner of ["first", "second"] as const) {
   test(`after silence, both attempts stay open, and the ${winner} counts with its own time`, async (t) => {
     const members = {
       first: await fake(t, SILENT),
-      refusing: await fake(t, { probeStatus: 400 }),
-      second: await fake(t, { callMs: Infinity, probeStatus: 404 }),
+      refusing: await fake(t, { probeStatus: 404 }),
+      second: await fake(t, { callMs: Infinity }),
     };
     const call = clusterOf(t, Object.values(members)).call("/read", {});
     await until(() => members.first.calls[0]);

@@ -170,7 +170,7 @@ export class Chooser {
     return least;
   }
 
-  /** Returns nothing after a failure. A member that lacks the method succeeds without the field `ready`. */
+  /** Returns nothing after a failure. */
   async #probe(member: Member, stops: Stops): Promise<Probe | undefined> {
     const { timeline } = this.pin;
     try {
@@ -179,7 +179,7 @@ export class Chooser {
 
       const { result } = decode(reply);
       if (result instanceof WrongCluster) void this.split.confirm(member, timeline, result);
-      return reply.status === 404 || reply.status === 501 ? {} : undefined;
+      return undefined;
     } catch {
       return undefined;
     }

@@ -111,7 +111,7 @@ final class Chooser {
     for (Member other : others) {
       Threads.start(() -> {
         Probe probe = probe(other);
-        if (probe.isAccepted() || probe.lacksMethod()) {
+        if (probe.isAccepted()) {
           first.complete(other);
         }
       });

@@ -15,10 +15,6 @@ record Probe(int status, Json message) {
     return isAccepted() && message.flag("ready");
   }
 
-  boolean lacksMethod() {
-    return status == 404 || status == 501;
-  }
-
   @Nullable OtherCluster otherCluster() {
     return OtherCluster.of(message);
   }

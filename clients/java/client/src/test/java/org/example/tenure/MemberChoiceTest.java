@@ -28,7 +28,7 @@ final class MemberChoiceTest extends ClientTestBase {
     last = fixtures.own(new FakeMember());
     // A timeout would lead to this member, but a probe does not.
     refusing = fixtures.own(new FakeMember());
-    refusing.probeStatus = 400;
+    refusing.probeStatus = 404;
     builder = Tenure.builder(first.endpoint() + "," + refusing.endpoint() + "," + last.endpoint());
   }
 
@@ -37,7 +37,6 @@ final class MemberChoiceTest extends ClientTestBase {
   void afterSilenceEitherAttemptCountsWithItsOwnTime(boolean firstWins) throws Exception {
     Runnable resumeFirst = freeze(first);
     Runnable resumeLast = holdCalls(last);
-    last.probeStatus = 404;
     Tenure client = fixtures.client(builder);
     Call call = new Call("/read", new Json());
     double startedAt = Clock.now();
