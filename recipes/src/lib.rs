@@ -31,7 +31,7 @@ pub mod registry;
 pub mod session;
 pub mod step;
 pub mod tracking;
-mod turns;
+mod write_permits;
 
 pub use key::{ROOT, Root};
 pub use numbers::{Epoch, SessionId, Token};
@@ -39,4 +39,4 @@ pub use outage::{Cause, Outage};
 pub use primitives::{Change, Changes, EXPIRY_GRACE_MS, Failure, Primitives, TimeLeft};
 pub use range_cache::RangeCache;
 pub use refusal::{Error, Reason, Refusal};
-pub use turns::Turn;
+pub use write_permits::WritePermit;

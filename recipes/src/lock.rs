@@ -51,7 +51,7 @@ pub use wait::{Waited, wait};
 pub use watch_many::{LockUpdate, LocksWatch, watch};
 
 /// Maximum number of attempts of one call. Each failed attempt means that another client's
-/// transaction succeeded, or that the call has waited for its turn.
+/// transaction succeeded, or that the call has waited for its write permit.
 const ATTEMPTS_MAX: usize = 1_000;
 
 /// Returns the error for a call that ran out of attempts.

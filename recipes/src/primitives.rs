@@ -11,7 +11,7 @@ use tenure_proto::mvccpb::KeyValue;
 use crate::key::derived_lease;
 use crate::outage::{Cause, Outage};
 use crate::range_cache::RangeCache;
-use crate::turns::Turn;
+use crate::write_permits::WritePermit;
 
 /// The lease id of a key that never expires.
 pub const NO_LEASE: i64 = 0;
@@ -36,11 +36,11 @@ pub trait Primitives: Clone + Send + Sync + 'static {
 
     /// Waits until the calls that asked earlier have tried to replace `key` or, with `may_overlap`,
     /// have proposed to. Returns `None` if the store does not order its callers.
-    fn take_turn(
+    fn acquire_write_permit(
         &self,
         _key: &Bytes,
         _may_overlap: bool,
-    ) -> impl Future<Output = Result<Option<Box<dyn Turn>>, Failure>> + Send {
+    ) -> impl Future<Output = Result<Option<Box<dyn WritePermit>>, Failure>> + Send {
         async { Ok(None) }
     }
 

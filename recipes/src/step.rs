@@ -16,7 +16,7 @@ use crate::primitives::{Failure, NO_LEASE, Primitives};
 pub struct Step {
     compare: Vec<Compare>,
     success: Vec<RequestOp>,
-    turn_keys: Vec<Bytes>,
+    contended_keys: Vec<Bytes>,
     next_value: Option<Bytes>,
 }
 
@@ -55,23 +55,23 @@ impl Step {
         self.require_unchanged(key, read.map_or(0, |kv| kv.mod_revision));
     }
 
-    /// Makes the step wait for its [turn](crate::turns) among the others that name this key. All steps
-    /// must name their keys in the same order.
-    pub fn require_turn(&mut self, key: Bytes) {
-        self.turn_keys.push(key);
+    /// Makes the step wait for a [write permit](crate::write_permits) for this key. All steps must
+    /// name their keys in the same order.
+    pub fn require_write_permit(&mut self, key: Bytes) {
+        self.contended_keys.push(key);
     }
 
-    /// Lets the next turn overlap with this one, and plan with `value` for the step's only turn key.
+    /// Lets the next call overlap with this one, and plan with `value` for the only contended key.
     pub fn announce(&mut self, value: &impl Message) {
         self.next_value = Some(value.encode_to_vec().into());
     }
 
     pub fn next_value(&self) -> Option<&Bytes> {
-        self.next_value.as_ref().filter(|_| self.turn_keys.len() == 1)
+        self.next_value.as_ref().filter(|_| self.contended_keys.len() == 1)
     }
 
-    pub fn turn_keys(&self) -> &[Bytes] {
-        &self.turn_keys
+    pub fn contended_keys(&self) -> &[Bytes] {
+        &self.contended_keys
     }
 
     /// Requires that the key exists with this value.

@@ -26,7 +26,7 @@ use crate::reads::{Freshness, Reads};
 use crate::refusal::{Error, Reason, Refusal};
 use crate::step::{Step, TxnOutcome};
 use crate::tracking::slot::{Slot, SlotKeys};
-use crate::turns::Turns;
+use crate::write_permits::WritePermits;
 
 /// Number of attempts whose transaction may be deferred. The first may find a stale state; a caller
 /// that also loses the second has waited long enough.
@@ -80,16 +80,18 @@ pub async fn acquire_checked<P: Primitives>(
 ) -> Result<Acquired, Error> {
     debug_assert!((1..=super::request::LOCKS_MAX).contains(&request.locks.len()));
     debug_assert!(request.locks.is_sorted_by(|a, b| a.name < b.name));
-    let mut call = Call { primitives, queue, is_cancelled: false, turns: Turns::overlapping() };
+    let mut call =
+        Call { primitives, queue, is_cancelled: false, write_permits: WritePermits::overlapping() };
 
     for attempt in 0..ATTEMPTS_MAX {
         call.is_cancelled = attempt > 0 && is_cancelled.load(Ordering::Relaxed);
         if call.is_cancelled {
-            call.turns.pass();
+            call.write_permits.pass();
         }
 
         // The first attempt saves a linearizable read; its transaction detects a stale state.
-        let freshness = if attempt == 0 { Freshness::Serializable } else { call.turns.next_freshness() };
+        let freshness =
+            if attempt == 0 { Freshness::Serializable } else { call.write_permits.next_freshness() };
         let urgency = if attempt < DEFERRABLE_ATTEMPTS { Urgency::Deferrable } else { Urgency::Immediate };
         match call.try_acquire(request, freshness, urgency).await {
             Ok(Attempt::Done(acquired)) => return Ok(acquired),
@@ -99,7 +101,7 @@ pub async fn acquire_checked<P: Primitives>(
             Err(
                 Error::Failed(Failure::Exhausted(_))
                 | Error::Refused(Refusal { reason: Reason::QueueFull, .. }),
-            ) if freshness == Freshness::Serializable => call.turns.pass(),
+            ) if freshness == Freshness::Serializable => call.write_permits.pass(),
             Err(error) => return Err(error),
         }
     }
@@ -110,7 +112,7 @@ struct Call<'a, P> {
     primitives: &'a P,
     queue: bool,
     is_cancelled: bool,
-    turns: Turns,
+    write_permits: WritePermits,
 }
 
 /// Scheduling of the transaction that joins a queue.
@@ -161,7 +163,7 @@ impl<P: Primitives> Call<'_, P> {
         // transaction, whose conditions detect staleness.
         if freshness == Freshness::Serializable {
             if used_id_error.is_some() {
-                self.turns.pass();
+                self.write_permits.pass();
                 return Ok(Attempt::Retry);
             }
             if in_use {
@@ -172,7 +174,7 @@ impl<P: Primitives> Call<'_, P> {
                 }
                 // Of the calls that must wait, only the one that opens a queue replaces the record.
                 if !self.queue || snapshot.locks.iter().all(|lock| !lock.stored.record.line.is_empty()) {
-                    self.turns.pass();
+                    self.write_permits.pass();
                 }
                 return self.enqueue_behind(step, request, &snapshot).await;
             }
@@ -183,7 +185,7 @@ impl<P: Primitives> Call<'_, P> {
             return Box::pin(self.resume_tracked(request, &snapshot, error)).await;
         }
         if snapshot.owner_has_keys && in_use {
-            self.turns.pass();
+            self.write_permits.pass();
             return Box::pin(self.resume(request, snapshot.revision)).await;
         }
         if self.is_cancelled {
@@ -224,7 +226,7 @@ impl<P: Primitives> Call<'_, P> {
             lock.stored =
                 StoredRecord::decode(std::mem::take(&mut lock.stored.key), found.take_one().as_ref())?;
             if freshness == Freshness::Serializable {
-                lock.stored.anticipate(&self.turns);
+                lock.stored.anticipate(&self.write_permits);
             }
             let policy_kv = found.take_one();
             lock.policy = decode_policy(policy_kv.as_ref())?;
@@ -384,7 +386,7 @@ impl<P: Primitives> Call<'_, P> {
             plan.write_grant(&request.owner, spec, template.clone(), &request.labels, ORIGINAL);
         }
 
-        let result = self.turns.run(plan.finish(), self.primitives).await;
+        let result = self.write_permits.run(plan.finish(), self.primitives).await;
         Ok(committed_revision(result, request)?.map(|revision| {
             let grant = |spec| grant_message(&request.owner, spec, ORIGINAL, Token(revision));
             Acquired::Granted { grants: request.locks.iter().map(grant).collect(), revision }
@@ -411,7 +413,7 @@ impl<P: Primitives> Call<'_, P> {
         let behind_waiters = record.holders > 0 && self.has_waiters(spec, lock, revision).await?;
         let freshness = Freshness::AtLeast(revision);
         if !behind_waiters && is_overdue(self.primitives, &spec.name, record, freshness).await? {
-            self.turns.pass();
+            self.write_permits.pass();
             let changed = reconcile(self.primitives, &spec.name, request.unix_ms).await?;
             if changed {
                 return Ok(Attempt::Retry);
@@ -505,10 +507,10 @@ impl<P: Primitives> Call<'_, P> {
 
         let result = match urgency {
             Urgency::Deferrable => {
-                self.turns.pass();
+                self.write_permits.pass();
                 step.run_deferrable(self.primitives).await
             }
-            Urgency::Immediate => self.turns.run(step, self.primitives).await,
+            Urgency::Immediate => self.write_permits.run(step, self.primitives).await,
         };
         Ok(committed_revision(result, request)?.map(|revision| {
             Acquired::Queued(QueuePlace { owner: owner.clone(), locks: queued.locks, number, revision })
@@ -528,7 +530,7 @@ fn open_queue(step: &mut Step, keys: &Keys<'_>, stored: &StoredRecord, spec: &Lo
         record.capacity = spec.capacity;
     }
 
-    step.require_turn(stored.key.clone());
+    step.require_write_permit(stored.key.clone());
     step.require_unchanged(keys.state(), stored.mod_revision);
     step.put(keys.state(), &record, NO_LEASE);
 }

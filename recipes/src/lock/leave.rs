@@ -18,7 +18,7 @@ use crate::reads::{Freshness, Reads, decode};
 use crate::refusal::Error;
 use crate::step::{Step, TxnOutcome};
 use crate::tracking::{self, revocation};
-use crate::turns::Turns;
+use crate::write_permits::WritePermits;
 
 /// Releases the grant with this token and no other. Returns the revision, or `None` if the grant
 /// had already ended. `owner` must match the holder, and saves a search if it is complete.
@@ -140,7 +140,7 @@ impl<P: Primitives> Call<'_, P> {
     async fn run(&self) -> Result<Option<i64>, Error> {
         let mut freshness = Freshness::Serializable;
         let mut maybe_committed = false;
-        let mut turns = Turns::overlapping();
+        let mut write_permits = WritePermits::overlapping();
 
         for _ in 0..ATTEMPTS_MAX {
             let (mut stored, revision) = StoredRecord::read(self.primitives, &self.keys(), freshness).await?;
@@ -148,7 +148,7 @@ impl<P: Primitives> Call<'_, P> {
             let Some(held) = self.find(&stored, optimistic, Freshness::AtLeast(revision)).await? else {
                 // Only a linearizable read proves that the grant has ended.
                 if optimistic {
-                    turns.pass();
+                    write_permits.pass();
                     freshness = Freshness::Linearizable;
                     continue;
                 }
@@ -159,13 +159,13 @@ impl<P: Primitives> Call<'_, P> {
                 return Ok(maybe_committed.then_some(revision));
             };
 
-            // A shared holder plans with the record that earlier turns are about to write. An exclusive
+            // A shared holder plans with the record that earlier calls are about to write. An exclusive
             // one must compare the stored record's revision instead, because a downgrade keeps the token.
             if held.holding.mode() != LockMode::Exclusive {
-                stored.anticipate(&turns);
+                stored.anticipate(&write_permits);
             }
             let (step, needs_reconcile) = self.plan(stored, &held, Freshness::AtLeast(revision)).await?;
-            match turns.run(step, self.primitives).await {
+            match write_permits.run(step, self.primitives).await {
                 Ok(TxnOutcome::Committed(revision)) => {
                     if needs_reconcile {
                         // Boxed, to keep the future of every other release small.
@@ -179,7 +179,7 @@ impl<P: Primitives> Call<'_, P> {
                 Err(Failure::LeaseUnknown) => {}
                 Err(failure) => return Err(failure.into()),
             }
-            freshness = turns.next_freshness();
+            freshness = write_permits.next_freshness();
         }
         Err(contention_error(self.name).into())
     }

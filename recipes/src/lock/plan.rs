@@ -357,7 +357,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
         // A waiter that replaces a holder may leave the record as it is, but only one call can admit it.
         let is_changed = record != stored.record;
         if is_changed || removed > 0 {
-            self.step.require_turn(stored.key.clone());
+            self.step.require_write_permit(stored.key.clone());
         }
         if !is_changed {
             return;

@@ -13,7 +13,7 @@ use crate::primitives::{Failure, NO_LEASE, Primitives};
 use crate::reads::{Freshness, Reads};
 use crate::refusal::{Error, Reason};
 use crate::step::{Step, TxnOutcome};
-use crate::turns::Turns;
+use crate::write_permits::WritePermits;
 
 /// Start time of the grants that follow from a new policy, whose caller passes no time.
 const UNKNOWN_UNIX_MS: i64 = 0;
@@ -42,7 +42,7 @@ pub async fn set_policy<P: Primitives>(
         primitives.check_space(name.len()).await?;
     }
 
-    let mut turns = Turns::default();
+    let mut write_permits = WritePermits::default();
     for _ in 0..ATTEMPTS_MAX {
         let mut plan = Plan::new(primitives, UNKNOWN_UNIX_MS);
         let keys = Keys::new(name);
@@ -66,7 +66,7 @@ pub async fn set_policy<P: Primitives>(
         }
 
         write_policy(plan.step(), name, policy);
-        let outcome = turns.run(plan.finish(), primitives).await;
+        let outcome = write_permits.run(plan.finish(), primitives).await;
         match outcome {
             Ok(TxnOutcome::Committed(revision)) => {
                 if resizes {

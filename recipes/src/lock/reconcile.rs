@@ -18,7 +18,7 @@ use crate::reads::{Freshness, Reads};
 use crate::session;
 use crate::step::{Step, TxnOutcome};
 use crate::tracking::revocation::remaining_s;
-use crate::turns::Turns;
+use crate::write_permits::WritePermits;
 
 /// Number of successive grants after which a call leaves the rest of the queue to the reconciler, so
 /// that its duration does not grow with the queue.
@@ -65,7 +65,7 @@ async fn run_transitions_for<P: Primitives>(
     let mut changed = false;
     let mut grants = 0;
     let mut last_grant_revision = 0;
-    let mut turns = Turns::default();
+    let mut write_permits = WritePermits::default();
 
     for _ in 0..ATTEMPTS_MAX {
         let (stored, revision) = StoredRecord::read(primitives, &Keys::new(name), freshness).await?;
@@ -97,7 +97,7 @@ async fn run_transitions_for<P: Primitives>(
         freshness = Freshness::AtLeast(revision);
         let lost = suspects.find_lost(primitives, name, &stored.record, freshness).await?;
         // Other calls serve the queue too. Waiting behind them for each grant would multiply the time.
-        if follows_grant && turns.are_held() && lost.is_empty() {
+        if follows_grant && write_permits.are_held() && lost.is_empty() {
             return Ok(changed);
         }
 
@@ -108,12 +108,12 @@ async fn run_transitions_for<P: Primitives>(
         changed = true;
 
         // The transition may have made another one due.
-        freshness = match turns.run(step, primitives).await {
+        freshness = match write_permits.run(step, primitives).await {
             Ok(TxnOutcome::Committed(revision)) => {
                 suspects.forget(&lost);
                 Freshness::AtLeast(revision)
             }
-            Ok(TxnOutcome::Conflict | TxnOutcome::Unknown) => turns.next_freshness(),
+            Ok(TxnOutcome::Conflict | TxnOutcome::Unknown) => write_permits.next_freshness(),
             // A waiting session has just ended, and its queue entry with it.
             Err(Failure::LeaseUnknown) => Freshness::Linearizable,
             Err(failure) => return Err(failure),

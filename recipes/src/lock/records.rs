@@ -12,7 +12,7 @@ use tenure_proto::tenure::v1::{LockHolding, LockPolicy, LockQueued, LockRecord};
 use super::keys::{Keys, Owner, Part, hexadecimal, part};
 use crate::primitives::{Failure, Primitives};
 use crate::reads::{Freshness, Reads, decode};
-use crate::turns::Turns;
+use crate::write_permits::WritePermits;
 
 /// A lock's record and the revision of its last write.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -41,13 +41,13 @@ impl StoredRecord {
         self.mod_revision != 0 || self.is_expected
     }
 
-    /// Replaces the record by the one that the earlier turns are about to write, if there is one.
+    /// Replaces the record by the one that the earlier calls are about to write, if there is one.
     ///
     /// Its value may recur, so the plan must depend on nothing else that its revision would protect.
     /// That holds for adding or releasing one holder of a lock that [is only counted](is_only_counted).
-    pub fn anticipate(&mut self, turns: &Turns) {
+    pub fn anticipate(&mut self, write_permits: &WritePermits) {
         let expected =
-            turns.expected_value(&self.key).and_then(|value| LockRecord::decode(value.clone()).ok());
+            write_permits.expected_value(&self.key).and_then(|value| LockRecord::decode(value.clone()).ok());
         if let Some(record) = expected {
             debug_assert!(is_only_counted(&record));
             self.record = record;

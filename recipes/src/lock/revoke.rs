@@ -19,7 +19,7 @@ use crate::reads::{Freshness, decode};
 use crate::refusal::Error;
 use crate::step::TxnOutcome;
 use crate::tracking::revocation;
-use crate::turns::Turns;
+use crate::write_permits::WritePermits;
 
 /// An operator's request to break another owner's grant.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -93,7 +93,7 @@ impl<P: Primitives> Call<'_, P> {
         let Call { primitives, name, token, owner, request, .. } = *self;
         let keys = Keys::new(name);
         let mut maybe_committed = false;
-        let mut turns = Turns::default();
+        let mut write_permits = WritePermits::default();
 
         for _ in 0..ATTEMPTS_MAX {
             let (stored, revision) = StoredRecord::read(primitives, &keys, Freshness::Linearizable).await?;
@@ -125,7 +125,7 @@ impl<P: Primitives> Call<'_, P> {
 
             plan.promote(name).await?;
             let needs_reconcile = plan.record(name).more;
-            match turns.run(plan.finish(), primitives).await {
+            match write_permits.run(plan.finish(), primitives).await {
                 Ok(TxnOutcome::Committed(revision)) => {
                     if let Some(grant) = &grant {
                         self.start_timers(grant).await?;

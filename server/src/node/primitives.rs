@@ -13,7 +13,9 @@ use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{Author, Claims, Command};
 use tenure_proto::mvccpb::{self, event::EventType};
 use tenure_proto::range::prefix_end;
-use tenure_recipes::{Cause, Change, Changes, Failure, Outage, Primitives, RangeCache, TimeLeft, Turn};
+use tenure_recipes::{
+    Cause, Change, Changes, Failure, Outage, Primitives, RangeCache, TimeLeft, WritePermit,
+};
 use tenure_state::internal::Floors;
 use tenure_state::{
     Delivery, Event, Interval, LeaseId, LeaseOwner, Piece, RecordId, Refusal, Response, Revision, WatchSpec,
@@ -103,7 +105,11 @@ impl Primitives for LocalStore {
         self.transact(request, deferrable).await
     }
 
-    async fn take_turn(&self, key: &Bytes, may_overlap: bool) -> Result<Option<Box<dyn Turn>>, Failure> {
+    async fn acquire_write_permit(
+        &self,
+        key: &Bytes,
+        may_overlap: bool,
+    ) -> Result<Option<Box<dyn WritePermit>>, Failure> {
         self.node.write_queues.acquire(key, may_overlap).await.map(Some)
     }
 

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tenure_recipes::{Failure, Turn};
+use tenure_recipes::{Failure, WritePermit};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
 
@@ -93,7 +93,11 @@ impl WriteQueues {
     }
 
     /// Waits for the permit of `key`, in the order of arrival. Fails if too many calls are waiting.
-    pub async fn acquire(self: &Arc<Self>, key: &Bytes, may_overlap: bool) -> Result<Box<dyn Turn>, Failure> {
+    pub async fn acquire(
+        self: &Arc<Self>,
+        key: &Bytes,
+        may_overlap: bool,
+    ) -> Result<Box<dyn WritePermit>, Failure> {
         let queue = self.queue(key);
         if Arc::strong_count(&queue) > CALLS_MAX {
             let key = String::from_utf8_lossy(key);
@@ -206,7 +210,7 @@ impl Pacing {
     }
 }
 
-impl Turn for Permit {
+impl WritePermit for Permit {
     fn has_waited(&self) -> bool {
         self.has_waited
     }

@@ -255,12 +255,12 @@ impl Service<Request<Body>> for Channel {
 
         let expected = self.expected.clone();
         let path = request.uri().path();
-        let turn = ACQUIRING_METHODS.contains(&path).then(|| self.beside_urgent.clone().try_lock_owned());
-        let is_urgent = URGENT_METHODS.contains(&path) || matches!(turn, Some(Ok(_)));
+        let guard = ACQUIRING_METHODS.contains(&path).then(|| self.beside_urgent.clone().try_lock_owned());
+        let is_urgent = URGENT_METHODS.contains(&path) || matches!(guard, Some(Ok(_)));
         let mut connection = if is_urgent { self.urgent.clone() } else { self.ordinary.clone() };
         let has_contact = request.headers().contains_key(CLUSTER_ID);
         let response = async move {
-            let _turn = turn;
+            let _guard = guard;
             std::future::poll_fn(|context| connection.poll_ready(context)).await?;
             connection.call(request).await.map(|response| translate_error_page(response, has_contact))
         };

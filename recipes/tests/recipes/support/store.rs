@@ -16,7 +16,7 @@ use tenure_proto::etcdserverpb::{
 };
 use tenure_proto::mvccpb::KeyValue;
 use tenure_recipes::acquisitions::LeaseKeys;
-use tenure_recipes::{Cause, Change, Changes, Failure, Primitives, RangeCache, TimeLeft, Turn};
+use tenure_recipes::{Cause, Change, Changes, Failure, Primitives, RangeCache, TimeLeft, WritePermit};
 use tenure_state::solo::{Memory, Settings, Solo};
 use tenure_state::{LeaseId, Millis, Position, Refusal, Revision, StreamId};
 
@@ -67,14 +67,14 @@ struct Server {
     unix_ms: Option<i64>,
     cluster_id: u64,
     is_full: bool,
-    /// The value that the next overlapping turn expects.
+    /// The value that the next overlapping write permit expects.
     expected_value: Option<Bytes>,
 }
 
-/// A turn that overlaps with an imagined one, which writes this value.
-struct OverlappingTurn(Bytes);
+/// A write permit that overlaps with an imagined one, which writes this value.
+struct OverlappingPermit(Bytes);
 
-impl Turn for OverlappingTurn {
+impl WritePermit for OverlappingPermit {
     fn has_waited(&self) -> bool {
         true
     }
@@ -122,7 +122,7 @@ impl Store {
         server.faults.insert(number, fault);
     }
 
-    /// Makes the next turn that may overlap expect `value`, rightly or not.
+    /// Makes the next write permit that may overlap expect `value`, rightly or not.
     pub fn expect_value(&self, value: Vec<u8>) {
         self.server().expected_value = Some(value.into());
     }
@@ -292,9 +292,13 @@ impl Primitives for Store {
         self.server().unix_ms.unwrap_or(0)
     }
 
-    async fn take_turn(&self, _key: &Bytes, may_overlap: bool) -> Result<Option<Box<dyn Turn>>, Failure> {
+    async fn acquire_write_permit(
+        &self,
+        _key: &Bytes,
+        may_overlap: bool,
+    ) -> Result<Option<Box<dyn WritePermit>>, Failure> {
         let value = self.server().expected_value.take_if(|_| may_overlap);
-        Ok(value.map(|value| Box::new(OverlappingTurn(value)) as Box<dyn Turn>))
+        Ok(value.map(|value| Box::new(OverlappingPermit(value)) as Box<dyn WritePermit>))
     }
 
     fn range_cache(&self) -> Option<&RangeCache> {
