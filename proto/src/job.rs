@@ -1,8 +1,12 @@
 //! The record of a job's latest run: its key and its JSON format. The server writes it, and clients
 //! may read it as an ordinary key.
 
+use core::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
+/// The longest period of a job. A longer one is probably given in milliseconds.
+pub const PERIOD_MAX: Duration = Duration::from_hours(366 * 24);
 /// Maximum length of [`Record::error`].
 const ERROR_BYTES_MAX: usize = 256;
 

@@ -12,7 +12,7 @@
 //!   internal/   Tenure's log entries, snapshots and peer protocol. May change between versions.
 //!   google/api/ the part of the HTTP annotations that the files above need.
 //!   build.rs    compiles these files without protoc, and passes their descriptors to grpc/build.rs.
-//!   src/        this crate: generated messages, [`DESCRIPTORS`], [`EtcdError`] and [`majority`].
+//!   src/        this crate: generated messages, [`DESCRIPTORS`], and the shared rules, one per file.
 //!   grpc/       the crate `tenure-grpc`: servers and clients for the messages of this crate.
 //!   shared/     crates that the server and its clients share: TLS, name lookups, health probes, units.
 //!   tests/      compares etcd/ with other projects' builds of the same API, kept as tables in tests/peer/.

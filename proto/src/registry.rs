@@ -2,6 +2,9 @@
 
 use core::net::IpAddr;
 
+/// The TTL of an instance if neither it nor the policy of its service sets one.
+pub const DEFAULT_TTL_S: i64 = 15;
+
 /// Returns the candidates that receive traffic, each with its positive weight. Those with weight 0
 /// are a last resort: they receive traffic, in equal shares, only if all have weight 0.
 ///
@@ -20,7 +23,7 @@ pub fn traffic_shares<T>(
 
 /// Returns the form in which the spellings of one name or address are equal.
 pub fn normalize_host(host: &str) -> String {
-    let bare = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(host);
+    let bare = host.strip_circumfix('[', ']').unwrap_or(host);
     match bare.parse::<IpAddr>() {
         Ok(address) => address.to_canonical().to_string(),
         Err(_) => host.trim_end_matches('.').to_ascii_lowercase(),

@@ -18,7 +18,7 @@ const TICK: Duration = Duration::from_millis(100);
 
 #[tokio::main(worker_threads = 1)]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    // In earlier versions, some of the library's futures are not `Send`.
+    // Run the jobs on this thread, apart from the library's tasks on the worker thread.
     LocalSet::new().run_until(serve()).await
 }
 

@@ -17,7 +17,7 @@ pub(crate) mod lock;
 mod machine;
 pub(crate) mod observer;
 pub(crate) mod once;
-mod rank;
+pub(crate) mod rank;
 pub(crate) mod registry;
 pub(crate) mod resolver;
 pub(crate) mod term;

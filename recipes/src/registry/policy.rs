@@ -2,6 +2,7 @@
 
 use prost::Message;
 use tenure_proto::mvccpb::KeyValue;
+use tenure_proto::registry::DEFAULT_TTL_S;
 use tenure_proto::tenure::v1::ServicePolicy;
 
 use super::remote;
@@ -26,7 +27,6 @@ pub struct Policy {
     pub(super) extends_window: bool,
 }
 
-const DEFAULT_TTL_S: i64 = 15;
 const DEFAULT_UP: u32 = 1;
 const DEFAULT_DOWN: u32 = 2;
 /// Multiple of the TTL.

@@ -64,8 +64,7 @@ fn split_port(authority: &str) -> (String, Option<&str>) {
 /// Returns whether `host` is an IPv6 address in brackets, or consists of host name characters.
 fn is_valid_host(host: &str) -> bool {
     let is_host_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
-    let bracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
-    match bracketed {
+    match host.strip_circumfix('[', ']') {
         Some(address) => address.parse::<Ipv6Addr>().is_ok(),
         None => !host.is_empty() && host.bytes().all(is_host_byte),
     }

@@ -17,8 +17,7 @@ use crate::api::reason;
 use crate::api::store::ClientStore;
 use crate::node::LocalStore;
 
-/// The longest period, as on the command line. A longer one is probably given in milliseconds.
-const PERIOD_MAX_S: i64 = 366 * 86_400;
+const PERIOD_MAX_S: i64 = tenure_proto::job::PERIOD_MAX.as_secs().cast_signed();
 
 pub struct JobsService {
     pub headers: Headers,

@@ -15,7 +15,7 @@ use crate::output::{escape, warn};
 /// Number of bytes that are kept from the start of each output stream.
 const OUTPUT_MAX: u64 = 512;
 /// Time limit of a final reading. Like the other one, it is shorter than the library's.
-const FINAL_TIMEOUT: Duration = Duration::from_secs(55);
+const FINAL_TIMEOUT: Duration = tenure_client::FINAL_READING_MAX.saturating_sub(Duration::from_secs(5));
 const ENDED_EPOCH: &str = "TENURE_ENDED_EPOCH";
 
 pub struct RankCommand {

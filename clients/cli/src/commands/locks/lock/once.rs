@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{ArgGroup, Args};
 use jiff::Timestamp;
 use tenure_client::{Lock, Once, Run, RunState, Started};
-use tenure_proto::job::Record;
+use tenure_proto::job::{PERIOD_MAX, Record};
 use tenure_proto::tenure::v1::JobTrigger;
 use tenure_recipes::Refusal;
 use tenure_recipes::job::{JITTER_DIVISOR, Slot, Zone, missed};
@@ -15,8 +15,6 @@ use crate::failure::Failure;
 use crate::output::{jobs, warn};
 use crate::{duration, signals};
 
-const DAY_S: u64 = 86_400;
-const PERIOD_MAX: Duration = Duration::from_secs(366 * DAY_S);
 /// Time limit for reading the previous run, which serves only to recognise a mistaken run by hand.
 const PREVIOUS_RUN_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -21,7 +21,7 @@ use crate::output::warn;
 /// Average pause between two attempts.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Stands in for the TTL of a service's policy, which cannot be read during an outage.
-const DEFAULT_TTL: Duration = Duration::from_secs(15);
+const DEFAULT_TTL: Duration = Duration::from_secs(tenure_proto::registry::DEFAULT_TTL_S.cast_unsigned());
 
 pub struct Keeper<'a> {
     client: Client,
