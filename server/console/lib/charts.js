@@ -81,22 +81,22 @@ function runs(values) {
 }
 
 /**
- * Returns periods on a common time axis, in one lane for each name.
+ * Returns periods on a common time axis, in one track for each name.
  *
- * @param {{lane: string, kind: Kind, from: number, to: number, title: string}[]} periods in Unix milliseconds
+ * @param {{track: string, kind: Kind, from: number, to: number, title: string}[]} periods in Unix milliseconds
  * @param {number} from earlier parts are cut off
  * @param {number} to
  * @returns {Child}
  */
 export function timeline(periods, from, to) {
   const percent = (/** @type {number} */ unixMs) => Math.min(100, Math.max(0, ((unixMs - from) / (to - from || 1)) * 100));
-  const lanes = [...Map.groupBy(periods, ({ lane }) => lane)].map(([lane, own]) => {
+  const tracks = [...Map.groupBy(periods, ({ track }) => track)].map(([track, own]) => {
     const spans = own.map((period) => {
       const style = `left: min(${percent(period.from).toFixed(2)}%, 100% - 4px); right: ${(100 - percent(period.to)).toFixed(2)}%`;
       return h("span", { class: period.kind, style, title: period.title });
     });
-    return [h("span", { class: "lane-name" }, lane), h("span", { class: "lane" }, spans)];
+    return [h("span", { class: "track-name" }, track), h("span", { class: "track" }, spans)];
   });
   const axis = h("span", { class: "axis" }, [from, (from + to) / 2, to].map((unixMs) => h("span", {}, clock(unixMs))));
-  return h("div", { key: "timeline", class: "card timeline", role: "img", "aria-label": "Timeline of the table below" }, lanes, axis);
+  return h("div", { key: "timeline", class: "card timeline", role: "img", "aria-label": "Timeline of the table below" }, tracks, axis);
 }

@@ -15,7 +15,7 @@ import { byName, clock, count, messageOf, now, span, who, word } from "./text.js
 const RANGES = new Map([["1h", 1], ["24h", 24], ["7d", 168], ["30d", 720]]);
 const DEFAULT_RANGE = "24h";
 const ENTRIES_MAX = 2_000;
-const LANES_MAX = 12;
+const TRACKS_MAX = 12;
 
 /** @type {Record<string, string>} */
 const NOUNS = { LOCK: "grants", ELECTION: "terms", JOB: "runs", SERVICE: "changes" };
@@ -112,7 +112,7 @@ export class History {
   }
 
   /**
-   * Returns a lane for each instance or host. If there are too many, those with failures are kept.
+   * Returns a track for each instance or host. If there are too many, those with failures are kept.
    *
    * @param {any[]} entries
    * @param {any[]} gaps
@@ -121,20 +121,20 @@ export class History {
     /** @type {Periods} */
     const periods = entries.map((entry) => {
       const title = `${periodText(entry)}: ${actorOf(entry)} ${word(entry.state)}${entry.reason ? ` (${entry.reason})` : ""}`;
-      return { lane: (entry.kind !== "SERVICE" && entry.host) || actorOf(entry), kind: entryKind(entry), title, ...timesOf(entry) };
+      return { track: (entry.kind !== "SERVICE" && entry.host) || actorOf(entry), kind: entryKind(entry), title, ...timesOf(entry) };
     });
     periods.sort((one, other) => URGENCY[one.kind] - URGENCY[other.kind]);
-    const lanes = [...new Set(periods.map(({ lane }) => lane))];
-    const kept = new Set(lanes.slice(0, LANES_MAX));
+    const tracks = [...new Set(periods.map(({ track }) => track))];
+    const kept = new Set(tracks.slice(0, TRACKS_MAX));
 
     // Failures are drawn last, so that their neighbours do not cover them.
-    const shown = periods.filter(({ lane }) => kept.has(lane)).reverse().sort((one, other) => byName(one.lane, other.lane));
+    const shown = periods.filter(({ track }) => kept.has(track)).reverse().sort((one, other) => byName(one.track, other.track));
     const from = Math.max(this.#since(), Math.min(...periods.map((period) => period.from)));
     /** @type {Periods} */
-    const missing = gaps.map((gap) => ({ lane: "gaps", kind: "doubtful", title: gapText(gap), ...timesOf(gap) }));
+    const missing = gaps.map((gap) => ({ track: "gaps", kind: "doubtful", title: gapText(gap), ...timesOf(gap) }));
     return [
       timeline([...shown, ...missing.filter(({ to }) => to > from)], from, now()),
-      lanes.length > kept.size && h("p", { class: "quiet" }, `The timeline omits ${count(lanes.length - kept.size, "row")}.`),
+      tracks.length > kept.size && h("p", { class: "quiet" }, `The timeline omits ${count(tracks.length - kept.size, "row")}.`),
     ];
   }
 }

@@ -316,13 +316,13 @@ function failovers(terms) {
   const led = timed.map((term) => {
     const { start, end } = timesOf(term);
     const title = `Epoch ${term.epoch}${start ? ` from ${clock(start)}` : ""}: ${endOf(term)}`;
-    return { lane: term.leader?.id ?? "?", kind: termKind(term), from: start || from, to: end, title };
+    return { track: term.leader?.id ?? "?", kind: termKind(term), from: start || from, to: end, title };
   });
   /** @type {Parameters<typeof timeline>[0]} */
   const vacant = timed.flatMap((term) => {
     const { end, nextStart } = timesOf(term);
     const isShown = term.end && (nextStart > end || isLost(term));
-    return isShown ? [{ lane: "no leader", kind: "bad", from: end, to: nextStart || end, title: `${clock(end)}: ${endOf(term)}` }] : [];
+    return isShown ? [{ track: "no leader", kind: "bad", from: end, to: nextStart || end, title: `${clock(end)}: ${endOf(term)}` }] : [];
   });
   return timeline([...led, ...vacant], from, now());
 }

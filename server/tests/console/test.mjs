@@ -268,8 +268,8 @@ test("a lock, its job and a service have timelines with reasons", async () => {
   await call("/v3/kv/deleterange", { key: base64("once/export") });
   await open("locks/export");
   await appears("<b>disk full</b>");
-  assert.deepEqual(await page.locator(".lane-name").allTextContents(), ["night-1", "night-2"]);
-  assert.equal(await page.locator(".lane .bad").count(), 2);
+  assert.deepEqual(await page.locator(".track-name").allTextContents(), ["night-1", "night-2"]);
+  assert.equal(await page.locator(".track .bad").count(), 2);
   await press("7d");
   assert.match(page.url(), /range=7d/u);
   await examine("history of a lock");
@@ -277,7 +277,7 @@ test("a lock, its job and a service have timelines with reasons", async () => {
   await register("mailer", "mail-1", { health: "CRITICAL", note: "pool exhausted" });
   await call("/v1/registry/deregister", { service: "mailer", id: "mail-1" });
   await open("services/mailer");
-  await page.locator('.lane .bad[title*="pool exhausted"]').waitFor();
+  await page.locator('.track .bad[title*="pool exhausted"]').waitFor();
 });
 
 test("a failover has times and a timeline", async () => {
@@ -293,7 +293,7 @@ test("a failover has times and a timeline", async () => {
   await appears("second is the leader of cache.");
 
   await page.locator(".timeline").getByText("second").waitFor();
-  assert.deepEqual(await page.locator(".lane-name").allTextContents(), ["second", "first", "no leader"]);
+  assert.deepEqual(await page.locator(".track-name").allTextContents(), ["second", "first", "no leader"]);
   const { terms } = await call("/v1/elections/history", { name: "cache" });
   const shown = await page.locator("tbody time").evaluateAll((all) => all.map((one) => String(Date.parse(one.dateTime))));
   assert.deepEqual(shown, [terms[0].start_unix_ms, terms[1].start_unix_ms, terms[1].end_unix_ms]);
