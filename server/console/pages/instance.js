@@ -178,10 +178,9 @@ export function instanceActions({ cluster, permissions }, instance) {
  * @param {any} instance
  * @param {object} change
  */
-export function setInstance(cluster, { registration: { service, id, incarnation }, drain, mod_revision }, change) {
+export function setInstance(cluster, { registration: { service, id, incarnation }, drain }, change) {
   const condition = { incarnation, drain_since_unix_ms: drain?.since_unix_ms };
-  // Version 0.7.0 ignores the condition, and compares the revision.
-  return cluster.call("/v1/registry/set-instance", { service, id, condition, if_revision: mod_revision, ...change });
+  return cluster.call("/v1/registry/set-instance", { service, id, condition, ...change });
 }
 
 /**
