@@ -115,7 +115,7 @@ let identity = "";
 /** Why the user must log in. */
 let loginReason = "";
 let following = new AbortController();
-let monitoring = new AbortController();
+let polling = new AbortController();
 let nextDrawing = 0;
 
 function redraw() {
@@ -157,7 +157,7 @@ function banners() {
   return [
     !silence && health && !health.isLed && outage(health),
     // A stalled disk can keep the page itself from loading.
-    health?.isLed && health.status.problem && h("p", { key: "fault", role: "alert", class: "banner bad" }, `${health.asked?.name} reports that ${health.status.problem}.`),
+    health?.isLed && health.impairment && h("p", { key: "fault", role: "alert", class: "banner bad" }, `${health.asked?.name} reports that ${health.impairment}.`),
     problem && h("p", { key: "trouble", role: "alert", class: "banner" }, problem, age, alternatives),
   ];
 }
@@ -318,7 +318,7 @@ async function follow(end) {
  *
  * @param {AbortSignal} signal
  */
-async function monitor(signal) {
+async function followStatus(signal) {
   while (!signal.aborted) {
     const address = cluster.address;
     try {
@@ -329,13 +329,13 @@ async function monitor(signal) {
       if (latest.caller) identify(latest.caller);
       if (cluster.needsReload && !actions.isOpen && !drafts.hasUnsaved) return location.reload();
 
-      if (status.leader === null && (await moveToLedMember(signal))) {
+      if (!status.leader && (await moveToLedMember(signal))) {
         refresh();
         continue;
       }
       health = healthOf(status);
-      setClock(status.unix_ms);
-      ledAt = status.leaderless_since_unix_ms ?? status.unix_ms;
+      setClock(health.unixMs);
+      ledAt = health.leaderlessSince || health.unixMs;
 
       const isLeaderless = !health.isLed;
       const needsRestart = !isContacted || silence !== "" || isLeaderless !== cluster.isLeaderless;
@@ -370,11 +370,11 @@ async function moveToLedMember(signal) {
 
 /** Sends requests only while the tab is visible. */
 function followVisibility() {
-  monitoring.abort();
+  polling.abort();
   following.abort();
-  monitoring = new AbortController();
+  polling = new AbortController();
   isContacted = false;
-  if (!document.hidden) void monitor(monitoring.signal);
+  if (!document.hidden) void followStatus(polling.signal);
 }
 
 addEventListener("hashchange", () => {

@@ -64,9 +64,10 @@ use tonic::codegen::{BoxFuture, Service};
 
 use crate::api::Api;
 use crate::config::{Http, Origins};
+use crate::problems::Problems;
 use crate::retry::{self, ErrorKind};
 use crate::runtime::on_demand::OnDemand;
-pub use console::Monitor;
+pub use console::Sampler;
 pub use monitoring::MonitoringLayer;
 pub use pages::Pages;
 use routes::Routes;
@@ -81,7 +82,8 @@ struct Shared {
     http: Http,
     routes: OnDemand<Arc<Routes>>,
     pages: Arc<Pages>,
-    monitor: Arc<Monitor>,
+    problems: Arc<Problems>,
+    sampler: Arc<Sampler>,
     v2: V2,
     api: Arc<Api>,
     /// Maximum size in bytes of the body of a unary request, and of each request of a stream.
@@ -89,11 +91,18 @@ struct Shared {
 }
 
 impl Gateway {
-    pub fn new(http: Http, api: Arc<Api>, pages: Arc<Pages>, monitor: Arc<Monitor>, v2: V2) -> Gateway {
+    pub fn new(
+        http: Http,
+        api: Arc<Api>,
+        pages: Arc<Pages>,
+        problems: Arc<Problems>,
+        sampler: Arc<Sampler>,
+        v2: V2,
+    ) -> Gateway {
         // Base64 turns three bytes into four. The constant leaves room for field names and numbers.
         let body_bytes_max = api.message_bytes_max() / 3 * 4 + (64 << 10);
         let routes = OnDemand::new(|| Arc::new(Routes::new()));
-        Gateway(Arc::new(Shared { http, routes, pages, monitor, v2, api, body_bytes_max }))
+        Gateway(Arc::new(Shared { http, routes, pages, problems, sampler, v2, api, body_bytes_max }))
     }
 }
 

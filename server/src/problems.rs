@@ -9,6 +9,7 @@ mod members;
 mod observer;
 mod protection;
 mod scan;
+mod status;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +19,7 @@ use tenure_grpc::internal::facts_server::FactsServer;
 use tenure_problems::census::Census;
 use tenure_problems::{Code, Examination, Kind, Problem, Severity};
 use tenure_proto::internal::RefusedCandidate;
-use tenure_proto::tenure::v1::ProblemLimits;
+use tenure_proto::tenure::v1::{MemberStatus, ProblemLimits};
 use tenure_recipes::ROOT;
 use tenure_state::Interval;
 use tokio::sync::Mutex;
@@ -36,6 +37,8 @@ use jobs::{JobMetrics, Jobs};
 use members::{Findings, MemberChecks};
 use observer::Observer;
 use scan::Pace;
+use status::StatusReader;
+pub use status::status_before_node;
 
 /// Number of problems that are kept from a scan.
 const PROBLEMS_MAX: usize = 10_000;
@@ -51,6 +54,7 @@ pub struct Problems {
     members: Arc<MemberChecks>,
     cluster_id: u64,
     jobs: JobMetrics,
+    status: StatusReader,
     /// Locked during a scan.
     pace: Arc<Mutex<Pace>>,
     latest: parking_lot::Mutex<Arc<Scan>>,
@@ -89,6 +93,7 @@ impl Problems {
             members: Arc::new(MemberChecks::new(node, Observer::new(node, config, registry, metrics))),
             cluster_id: node.peers.cluster().0,
             jobs: JobMetrics::new(node, config),
+            status: StatusReader::new(node, config),
             pace: Arc::default(),
             latest: parking_lot::Mutex::default(),
         }
@@ -101,7 +106,7 @@ impl Problems {
 
     /// Observes this member and its links. Never returns.
     pub async fn sample(&self) {
-        self.members.observer.clone().sample().await;
+        tokio::join!(self.members.observer.clone().sample(), self.status.follow_leader());
     }
 
     /// Records that the authenticated `user` lacks the permission to stand in `election`.
@@ -114,10 +119,10 @@ impl Problems {
         self.members.with_unlisted_names().await
     }
 
-    /// Returns the ID and the applied index of each member that responds to this one.
-    pub async fn responding_members(&self) -> Vec<(u64, u64)> {
-        let responses = self.members.observer.probe(Duration::MAX).await;
-        responses.into_iter().filter_map(|(id, probed)| Some((id, probed?.applied))).collect()
+    /// Returns this member's status, from memory.
+    pub fn status(&self) -> MemberStatus {
+        let scan = self.latest.lock().clone();
+        self.status.read(self.members.observer.latest_facts(), &scan.jobs)
     }
 
     /// Returns the current problems, or `None` during shutdown. If other members do not respond

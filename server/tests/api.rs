@@ -27,6 +27,7 @@ mod renewal;
 mod requests;
 mod responses;
 mod sessions;
+mod status;
 pub mod tls;
 mod untrusted_text;
 mod users;

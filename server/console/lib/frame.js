@@ -40,7 +40,7 @@ export function frame({ pages, current, health, isSilent, user, logout, search }
     const icon = h("svg", { viewBox: "0 0 16 16", "aria-hidden": "true" }, h("path", { d: ICONS[name] }));
     return h("a", { href: `#/${name}`, "aria-current": name === current && "page" }, icon, title);
   });
-  const source = health && [`Cluster ${hex(health.status.cluster)}`, `Tenure ${health.status.version} on ${health.asked?.name ?? "a removed member"}`];
+  const source = health && [`Cluster ${hex(health.cluster)}`, `Tenure ${health.version} on ${health.asked?.name ?? "a removed member"}`];
   const condition = isSilent ? state("bad", "No connection") : health && clusterState(health);
   return [
     h("a", { class: "brand", href: "#/", "aria-hidden": "true", tabindex: -1 }, h("img", { src: "icon.svg", alt: "" }), "Tenure"),
@@ -65,7 +65,7 @@ function clusterState(health) {
   if (!isLed) return state("bad", lacksQuorum(health) ? "No quorum" : "No leader");
 
   const report = currentReport();
-  if (!report) return quorum && state(quorum.missing.length > 0 ? "doubtful" : "idle", `${quorum.reachable} of ${quorum.voters} members up`);
+  if (!report) return state(quorum.missing.length > 0 ? "doubtful" : "idle", `${quorum.reachable} of ${quorum.voters} members up`);
   const { problems, incomplete } = report;
   if (problems.length > 0) return state(problems[0].severity === "error" ? "bad" : "doubtful", count(problems.length, "problem"));
   return incomplete.length > 0 ? state("doubtful", "Check incomplete") : state("good", "No problems");

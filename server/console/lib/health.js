@@ -23,31 +23,51 @@ import { byName, hex } from "./text.js";
  * @property {Member[]} members
  * @property {Member} [asked]
  * @property {{member: string, id: string, alarm: string}[]} alarms
- * @property {{voters: number, reachable: number, needed: number, missing: string[]}} [quorum] not stated by version 0.7.0
+ * @property {{voters: number, reachable: number, needed: number, missing: string[]}} quorum
  * @property {boolean} isLed whether the asked member has a leader
- * @property {any} status the whole document
+ * @property {number} unixMs the asked member's clock
+ * @property {number} leaderlessSince 0 if it has a leader
+ * @property {string} impairment why clients should use another member, other than a missing leader
+ * @property {string} cluster the cluster's id
+ * @property {string} version
+ * @property {number} dataBytes
+ * @property {number} quotaBytes 0 if there is no limit
  */
 
 /**
- * @param {any} status the document `status`
+ * For the rolling upgrade from 0.8.0, this also reads that release's `applied`, `member` and `problem`.
+ *
+ * @param {any} status the document `status`, a `tenure.v1.MemberStatus`
  * @returns {Health}
  */
 export function healthOf(status) {
   /** @type {Member[]} */
-  const members = status.members.map((/** @type {any} */ { id, name, client_urls, learner, applied }) => ({
+  const members = (status.members ?? []).map((/** @type {any} */ { id, name, client_urls = [], learner = false, connected, applied }) => ({
     id,
     name: name || hex(id),
     addresses: client_urls,
     isLeader: id === status.leader,
     isLearner: learner,
-    isReachable: applied !== null,
+    isReachable: connected ?? Number.isInteger(applied),
     hasStarted: Boolean(name),
   }));
   members.sort((one, other) => byName(one.name, other.name));
 
-  const alarms = status.alarms.map((/** @type {any} */ { member, alarm }) => ({ member: nameOf(members, member), id: member, alarm }));
-  const quorum = status.quorum && { ...status.quorum, reachable: status.quorum.voters - status.quorum.missing.length };
-  return { members, quorum, asked: members.find(({ id }) => id === status.member), alarms, isLed: status.leader !== null, status };
+  const { voters = 0, needed, missing = [] } = status.quorum;
+  return {
+    members,
+    asked: members.find(({ id }) => id === status.member),
+    alarms: (status.alarms ?? []).map((/** @type {any} */ { member = "0", memberID: id = member, alarm }) => ({ member: nameOf(members, id), id, alarm })),
+    quorum: { voters, needed, missing, reachable: voters - missing.length },
+    isLed: Boolean(status.leader),
+    unixMs: Number(status.unix_ms),
+    leaderlessSince: Number(status.leaderless_since_unix_ms ?? 0),
+    impairment: status.impairment ?? status.problem ?? "",
+    cluster: status.cluster,
+    version: status.version,
+    dataBytes: Number(status.data_bytes ?? 0),
+    quotaBytes: Number(status.quota_bytes ?? 0),
+  };
 }
 
 /**
@@ -96,7 +116,7 @@ export function quotaBar(share) {
 
 /** @param {Health} health */
 export function lacksQuorum({ quorum }) {
-  return quorum !== undefined && quorum.reachable < quorum.needed;
+  return quorum.reachable < quorum.needed;
 }
 
 /**
@@ -106,8 +126,8 @@ export function lacksQuorum({ quorum }) {
  * @returns {Child}
  */
 export function outage(health) {
-  const { voters = 0, missing = [], reachable = 0, needed = 0 } = health.quorum ?? {};
-  const { leaderless_since_unix_ms: since, problem } = health.status;
+  const { voters, missing, reachable, needed } = health.quorum;
+  const { leaderlessSince: since, impairment } = health;
   const asked = health.asked?.name ?? "This member";
 
   const cause = lacksQuorum(health)
@@ -116,7 +136,7 @@ export function outage(health) {
         `Start or reconnect ${needed - reachable} of the unreachable members. If they still run together, they may have a leader of their own.`,
       ]
     : [
-        health.quorum && `${reachable} of ${voters} voting members respond to ${asked}, which is a quorum. ${problem ? `However, ${problem}.` : "An election should end within seconds."} `,
+        `${reachable} of ${voters} voting members respond to ${asked}, which is a quorum. ${impairment ? `However, ${impairment}.` : "An election should end within seconds."} `,
         "If this lasts, check the members' logs, disks and network.",
       ];
   return h(

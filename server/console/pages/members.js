@@ -3,13 +3,14 @@
 import { downloadBackup } from "../lib/backup.js";
 import { h } from "../lib/dom.js";
 import { reload } from "../lib/follow.js";
-import { memberState, quotaBar } from "../lib/health.js";
+import { healthOf, memberState, quotaBar } from "../lib/health.js";
 import { asCommand, section } from "../lib/parts.js";
 import { Table } from "../lib/table.js";
 import { count, hex, messageOf, size, word } from "../lib/text.js";
 
 /** @typedef {import("../lib/dom.js").Child} Child */
 /** @typedef {import("../lib/actions.js").Action} Action */
+/** @typedef {import("../lib/health.js").Health} Health */
 /** @typedef {import("../lib/health.js").Member} Member */
 /** @typedef {import("../main.js").Context} Context */
 /** @typedef {import("../main.js").Page} Page */
@@ -23,8 +24,8 @@ const PATIENCE = 2_000;
  */
 export function members(context) {
   const { cluster, actions, permissions, redraw, changed } = context;
-  /** @type {Map<string, any>} what the members that this browser reaches say about themselves, by id */
-  let statuses = new Map();
+  /** @type {Health[]} what the other members that this browser reaches say about themselves */
+  let others = [];
   let backup = { text: "", isBusy: false };
 
   const tell = (/** @type {string} */ text, isBusy = true) => {
@@ -37,7 +38,7 @@ export function members(context) {
     tell(await downloadBackup(cluster, tell).catch((error) => `The backup was not saved: ${messageOf(error)}.`), false);
   };
 
-  const statusOf = (/** @type {Member} */ { id }) => [context.health()?.status, statuses.get(id)].find((status) => status?.member === id);
+  const ownHealth = (/** @type {Member} */ { id }) => [context.health(), ...others].find((health) => health?.asked?.id === id);
   const offered = (/** @type {Member} */ member) => {
     const all = buttons(context, member, context.health()?.members.find(({ isLeader }) => isLeader)).map((action) => actions.button(member.id, action));
     return all.some(Boolean) && all;
@@ -52,8 +53,8 @@ export function members(context) {
       { title: "Member", class: "name", cell: ({ name, id }) => [name, h("small", {}, hex(id))] },
       { title: "State", class: "bare", cell: memberState },
       { title: "Client URLs", class: "bare", cell: ({ addresses }) => addresses.map((url) => h("div", {}, h("code", {}, url))) },
-      { title: "Version", cell: (member) => statusOf(member)?.version ?? h("span", { class: "quiet" }, "unknown") },
-      { title: "Data size", class: "bare health", cell: (member) => usage(statusOf(member)) },
+      { title: "Version", cell: (member) => ownHealth(member)?.version ?? h("span", { class: "quiet" }, "unknown") },
+      { title: "Data size", class: "bare health", cell: (member) => usage(ownHealth(member)) },
       { title: "Actions", class: "actions", cell: offered },
     ],
   });
@@ -66,20 +67,20 @@ export function members(context) {
         changed();
         const limit = AbortSignal.any([signal, AbortSignal.timeout(PATIENCE)]);
         const answers = await Promise.all(cluster.others.map((address) => cluster.document("status", limit, address).catch(() => undefined)));
-        statuses = new Map(answers.map((status) => [status?.member, status]));
+        others = answers.filter(Boolean).map(healthOf);
       }, 2_000),
     view() {
       const health = context.health();
       if (!health) return undefined;
 
-      const { voters, reachable = 0, needed = 0 } = health.quorum ?? {};
+      const { voters, reachable, needed } = health.quorum;
       const margin = reachable >= needed ? ` The cluster can lose ${reachable > needed ? reachable - needed : "no"} more.` : "";
       const alarms = health.alarms.map(({ member, id, alarm }) => [
         h("p", { class: "banner bad" }, `${member} has raised the alarm ${word(alarm)}. `, actions.button(`alarm ${id} ${alarm}`, disarming(context, id, alarm))),
         actions.form(`alarm ${id} ${alarm}`),
       ]);
       return [
-        health.quorum && h("p", { class: "summary" }, `${reachable} of ${count(voters, "voting member")} up, as seen from ${health.asked?.name}. A quorum needs ${needed}.${margin}`),
+        h("p", { class: "summary" }, `${reachable} of ${count(voters, "voting member")} up, as seen from ${health.asked?.name}. A quorum needs ${needed}.${margin}`),
         alarms,
         table.view(health.members),
         permissions.isRoot &&
@@ -95,12 +96,12 @@ export function members(context) {
 }
 
 /**
- * @param {any} status undefined if this browser does not reach the member
+ * @param {Health | undefined} health undefined if this browser does not reach the member
  * @returns {Child}
  */
-function usage(status) {
-  if (!status) return h("span", { class: "quiet" }, "unknown");
-  const { data_bytes: used, quota_bytes: quota } = status;
+function usage(health) {
+  if (!health) return h("span", { class: "quiet" }, "unknown");
+  const { dataBytes: used, quotaBytes: quota } = health;
   return quota ? [quotaBar(used / quota), h("small", {}, `${size(used)} of ${size(quota)}`)] : size(used);
 }
 

@@ -137,7 +137,7 @@ function card(page, noun, items, parts, note) {
  * @param {Health} health
  * @returns {Child}
  */
-function charts(samples, { status: { data_bytes: used, quota_bytes: quota, unix_ms: latest } }) {
+function charts(samples, { dataBytes: used, quotaBytes: quota, unixMs: latest }) {
   const times = samples.map(({ unix_ms }) => unix_ms);
   const line = (/** @type {string} */ name) => samples.map((sample) => sample[name]);
   const digits = (/** @type {number} */ value) => value.toLocaleString("en", { maximumFractionDigits: value < 10 ? 1 : 0 });
@@ -154,7 +154,7 @@ function charts(samples, { status: { data_bytes: used, quota_bytes: quota, unix_
       format: size,
       times: [...times, latest],
       lines: [[...line("data_bytes"), used]],
-      footer: quota && quotaBar(share),
+      footer: quota > 0 && quotaBar(share),
     }),
   ];
 }

@@ -123,6 +123,8 @@ impl Problem {
             since_unix_ms: self.since_unix_ms,
             explained: self.is_explained,
             user: self.user.clone(),
+            predicate: predicate.clone(),
+            general_remedy: self.remedy.replace("{}", "NAME"),
         }
     }
 }

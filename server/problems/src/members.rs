@@ -1,6 +1,6 @@
 //! The rules for the members and the cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tenure_proto::etcdserverpb::{AlarmMember, AlarmType};
 use tenure_proto::internal::certificate_expiry::Owner;
@@ -90,17 +90,18 @@ pub fn examine(
     for member in members {
         let is_called = members.iter().any(|other| other.facts.connected.contains(&member.id));
         problems.extend(member.progress(is_called, applied_max, limits.max_lag));
-        problems.extend(member.stale_peer_urls());
-        problems.extend(member.foreign_cluster());
-        problems.extend(member.slow_disk(limits.max_fsync_us as f64 / 1e6));
-        problems.extend(member.full_disks(limits.min_disk_space));
-        problems.extend(member.unreclaimed_space());
-        problems.extend(member.expiring_certificates(limits.min_validity_s as f64, now_s));
-        problems.extend(member.legacy_login(now_s));
+        problems.extend(member.own_problems(limits, now_s));
     }
     problems.sort();
     problems.dedup();
     problems
+}
+
+/// Returns the codes of the problems that follow from one member's facts alone, at the default limits.
+pub fn own_codes(facts: MemberFacts, now_s: f64) -> Vec<String> {
+    let member = Member { facts, ..Member::default() };
+    let codes: BTreeSet<Code> = member.own_problems(&LIMITS, now_s).map(|problem| problem.code).collect();
+    codes.into_iter().map(|code| code.as_str().to_owned()).collect()
 }
 
 /// Returns a member's name, or its ID if it has never started.
@@ -110,14 +111,8 @@ pub fn label(id: u64, name: &str) -> String {
 
 /// Describes the facts that members have left out, for which [`examine`] has skipped rules.
 pub fn describe_missing(members: &[Member]) -> impl Iterator<Item = String> {
-    members.iter().filter(|member| member.has_sent_facts).filter_map(|member| {
-        let gap = if member.facts.version.is_empty() {
-            "is of an earlier version, so only its own list has all its problems"
-        } else {
-            member.facts.lacks_a_disk.then_some("cannot read the free space of its disk")?
-        };
-        Some(format!("{} {gap}", member.label()))
-    })
+    let lacking = members.iter().filter(|member| member.facts.lacks_a_disk);
+    lacking.map(|member| format!("{} cannot read the free space of its disk", member.label()))
 }
 
 /// Returns the bytes that count against a member's quota for good, and the quota, if it has one.
@@ -169,12 +164,7 @@ fn mixed_versions(members: &[Member]) -> Option<Problem> {
     // Builds with the same version number can still support different feature levels.
     let mut names_by_version: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for member in members.iter().filter(|member| member.has_sent_facts) {
-        let version = match &member.facts {
-            MemberFacts { version, .. } if version.is_empty() => "0.7.0 or earlier".to_owned(),
-            MemberFacts { version, level_supported, .. } => {
-                format!("{version} (feature level {level_supported})")
-            }
-        };
+        let version = format!("{} (feature level {})", member.facts.version, member.facts.level_supported);
         names_by_version.entry(version).or_default().push(member.label());
     }
 
@@ -186,10 +176,12 @@ fn mixed_versions(members: &[Member]) -> Option<Problem> {
     (groups.len() > 1).then(|| Problem::new(Code::MixedVersions, "", predicate))
 }
 
-/// A member knows only the backups since its start, and one without facts may have sent any.
+/// Reports that no member has sent a backup for longer than `age_max_s`. A member forgets its backups
+/// at a restart, so its start counts as one. Reports nothing if the facts of any member are missing,
+/// because that one may have sent a backup.
 fn old_backup(members: &[Member], age_max_s: f64, now_s: f64) -> Option<Problem> {
-    let possible_s = |Member { facts, .. }: &Member| {
-        (!facts.version.is_empty()).then_some(facts.last_backup_s.max(facts.started_s))
+    let possible_s = |Member { has_sent_facts, facts, .. }: &Member| {
+        has_sent_facts.then_some(facts.last_backup_s.max(facts.started_s))
     };
     let all_s: Vec<f64> = members.iter().map(possible_s).collect::<Option<_>>()?;
     let age_s = now_s - all_s.into_iter().reduce(f64::max)?;
@@ -224,6 +216,18 @@ impl Member {
 
     fn problem(&self, code: Code, predicate: impl Into<String>) -> Problem {
         Problem::new(code, &self.label(), predicate)
+    }
+
+    fn own_problems(&self, limits: &ProblemLimits, now_s: f64) -> impl Iterator<Item = Problem> {
+        let single = [
+            self.stale_peer_urls(),
+            self.foreign_cluster(),
+            self.slow_disk(limits.max_fsync_us as f64 / 1e6),
+            self.unreclaimed_space(),
+            self.legacy_login(now_s),
+        ];
+        let certificates = self.expiring_certificates(limits.min_validity_s as f64, now_s);
+        single.into_iter().flatten().chain(self.full_disks(limits.min_disk_space)).chain(certificates)
     }
 
     /// `is_called` says that another member is connected to this one.
@@ -336,7 +340,6 @@ mod tests {
     use super::*;
 
     fn member(facts: MemberFacts) -> Member {
-        let facts = MemberFacts { version: "1".to_owned(), ..facts };
         Member { name: "m1".to_owned(), has_sent_facts: true, facts, ..Member::default() }
     }
 
@@ -439,13 +442,12 @@ mod tests {
     }
 
     #[test]
-    fn member_of_an_earlier_version_is_named_and_may_have_sent_a_backup() {
-        let earlier =
-            Member { name: "m2".to_owned(), has_sent_facts: true, is_learner: true, ..Member::default() };
-        let members = [member(MemberFacts::default()), earlier];
-
-        let codes: Vec<_> = examine(&members, &[], &LIMITS, 1e9).iter().map(|problem| problem.code).collect();
-        assert_eq!(codes, [Code::MixedVersions]);
-        assert!(describe_missing(&members).map(|gap| gap.starts_with("m2 is of an earlier")).eq([true]));
+    fn member_without_facts_may_have_sent_a_backup() {
+        let codes = |has_sent_facts| {
+            let other = Member { has_sent_facts, is_learner: true, ..member(MemberFacts::default()) };
+            let problems = examine(&[member(MemberFacts::default()), other], &[], &LIMITS, 1e9);
+            Vec::from_iter(problems.iter().map(|problem| problem.code))
+        };
+        assert_eq!([codes(true), codes(false)], [vec![Code::OldBackup], vec![]]);
     }
 }

@@ -6,7 +6,7 @@
 //! |----------------|----------------------------------------------------------------------------|
 //! | `/ui/`         | the console                                                                |
 //! | `/ui/settings` | whether it may change anything, the members' addresses, and the caller     |
-//! | `/ui/status`   | the leader, the members and what is wrong, as this member sees them        |
+//! | `/ui/status`   | this member's status, as `Problems.Status` returns it                      |
 //! | `/ui/activity` | recent request rates, latencies, data sizes and changes of the leader      |
 //! | `/ui/times`    | the times at which this member applied the given revisions                 |
 //! | `/ui/decode`   | values of the server's own keys as JSON, given the keys and values         |
@@ -17,13 +17,14 @@
 
 mod activity;
 mod caller;
-mod monitor;
+mod sampler;
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::LazyLock;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use prost::Message;
 use serde_json::{Value, json};
 use tonic::body::Body;
 use tonic::codegen::http::header::{
@@ -39,7 +40,7 @@ use super::routes::Routes;
 use super::{Shared, call, json, stored, text_response, typed_response};
 use crate::config::Console;
 use crate::runtime::bulk;
-pub use monitor::Monitor;
+pub use sampler::Sampler;
 
 pub const PATH: &str = "/ui/";
 /// Maximum size of a `/ui/times` request: enough for 800 revisions.
@@ -138,8 +139,8 @@ pub async fn handle(shared: &Shared, request: Request<Body>) -> Response<Body> {
         },
         (_, &Method::GET | &Method::HEAD) => match name {
             "settings" => json_response(Ok(settings_json(shared, &head).await.to_string())),
-            "status" => json_response(Ok(shared.monitor.status().await.to_string())),
-            "activity" => json_response(Ok(shared.monitor.activity().to_string())),
+            "status" => json_response(status_json(shared).await),
+            "activity" => json_response(Ok(shared.sampler.activity().to_string())),
             _ => serve_file(shared, if name.is_empty() { "index.html" } else { name }, &head.headers),
         },
         _ => text_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n"),
@@ -163,13 +164,19 @@ async fn read_body(head: &Parts, body: Body, bytes_max: usize) -> Result<bytes::
     })
 }
 
+/// Builds the body of `/ui/status`. Unlike a call, it does not count among the requests in the charts.
+async fn status_json(shared: &Shared) -> Result<String, String> {
+    let descriptor = shared.routes.get().await.message("tenure.v1.MemberStatus");
+    json::write(&shared.problems.status().encode_to_vec(), &descriptor.expect("the message is declared"))
+}
+
 /// Maps a JSON array of revisions to an array of Unix milliseconds, with 0 for an unknown time.
 async fn times(shared: &Shared, head: &Parts, body: Body) -> Result<String, String> {
     let body = read_body(head, body, TIMES_BYTES_MAX).await?;
     let revisions: Vec<i64> =
         serde_json::from_slice(&body).map_err(|error| format!("expected an array of revisions: {error}"))?;
 
-    Ok(json!(shared.monitor.times(&revisions)).to_string())
+    Ok(json!(shared.sampler.times(&revisions)).to_string())
 }
 
 /// Reads the body of a `/ui/decode` request and decodes its records on a blocking thread.

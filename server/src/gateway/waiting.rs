@@ -27,6 +27,7 @@ use crate::api::not_serving_status as not_serving;
 use crate::config::{Config, ETCD_COMPATIBILITY_VERSION};
 use crate::methods::{self, Rpc, WhileWaiting};
 use crate::metrics::Registry;
+use crate::problems::status_before_node;
 use crate::process::readiness::Readiness;
 use crate::runtime::on_demand::OnDemand;
 use crate::transport::{RequestOrigin, Staged};
@@ -183,6 +184,7 @@ impl Starting {
                 StatusResponse { header, version, errors: vec![message], ..StatusResponse::default() }
                     .encode_to_vec()
             }
+            Some(Rpc::ProblemsStatus) => status_before_node(&self.readiness).encode_to_vec(),
             Some(Rpc::ClusterMemberList) if !is_linearizable(&body) => {
                 MemberListResponse { header, members: self.members.clone() }.encode_to_vec()
             }

@@ -79,6 +79,7 @@ const fn columns(rpc: Rpc) -> Columns {
         ElectionsPolicy          => (POLICY,      Admin,       BULK,    Ordinary, Checked,   Voters,   Held),
 
         ProblemsList             => (User,        Read,        None,    Ordinary, Checked,   Members,  Held),
+        ProblemsStatus           => (Anyone,      Read,        None,    Ordinary, Checked,   Always,   Served),
         ProblemsRetire           => (RETIRE,      Admin,       LISTING, Ordinary, Checked,   Voters,   Held),
 
         JobsCheck                => (READ_JOB,    Read,        BULK,    Ordinary, Checked,   Voters,   Held),

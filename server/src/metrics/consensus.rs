@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Counter, Gauge, Histogram, Readable, Registry, SlowLog};
+use super::{Counter, Histogram, Readable, Registry, SlowLog};
 
 pub const BATCH_ENTRIES: &str = "tenure_apply_batch_entries";
 
@@ -13,7 +13,7 @@ pub struct Leaders {
     pub changes_seen: Counter,
     pub failovers: Counter,
     pub handovers: Counter,
-    pub unreachable: Gauge,
+    pub unreachable: Readable,
     pub log_wait: Readable,
     pub store_wait: Readable,
 }
@@ -43,10 +43,15 @@ impl Leaders {
             changes_seen,
             failovers: registry.counter(failovers, &[]),
             handovers: registry.counter(handovers, &[]),
-            unreachable: registry.gauge(unreachable, &[]),
+            unreachable: registry.gauge(unreachable, &[]).into(),
             log_wait: registry.gauge(wait, &[("disk", "wal")]).into(),
             store_wait: registry.gauge(wait, &[("disk", "store")]).into(),
         }
+    }
+
+    /// Returns the longer one of the current waits for the log and the store, in seconds.
+    pub fn disk_wait_s(&self) -> f64 {
+        self.log_wait.get().max(self.store_wait.get())
     }
 }
 

@@ -16,6 +16,7 @@ use crate::node::Node;
 pub use certificates::CertificateMetrics;
 use disks::DiskMetrics;
 use identity::IdentityMetrics;
+pub use identity::origin_of;
 pub use member::HAS_LEADER;
 use member::MemberMetrics;
 use store::StoreMetrics;

@@ -39,8 +39,8 @@ pub struct JobMetrics {
 #[derive(Default)]
 pub struct Jobs {
     total: u32,
-    overdue: u32,
-    failed: u32,
+    pub overdue: u32,
+    pub failed: u32,
     /// Candidates for series of their own. Overdue and failed jobs take precedence.
     troubled: Vec<Job>,
     healthy: Vec<Job>,

@@ -38,6 +38,7 @@ pub struct Observer {
     registry: Arc<Registry>,
     probes: Cached<Probed>,
     state: Arc<Mutex<State>>,
+    latest: parking_lot::Mutex<MemberFacts>,
 }
 
 struct State {
@@ -82,15 +83,23 @@ impl Observer {
             registry,
             probes,
             state: Arc::new(Mutex::new(state)),
+            latest: parking_lot::Mutex::default(),
         }
     }
 
-    /// Feeds the forecasts, so that they do not depend on requests. Never returns.
+    /// Feeds the forecasts and the status, so that they do not depend on requests. Never returns.
     pub async fn sample(self: Arc<Self>) {
+        // The first sample omits the other members, which may still be starting.
+        self.gather(Responses::new()).await;
         loop {
             tokio::time::sleep(SAMPLE_INTERVAL).await;
             self.facts(SAMPLE_INTERVAL).await;
         }
+    }
+
+    /// Returns this member's own figures from the latest sample or request.
+    pub fn latest_facts(&self) -> MemberFacts {
+        self.latest.lock().clone()
     }
 
     /// Returns the state of each member that responds.
@@ -101,13 +110,17 @@ impl Observer {
     /// Returns the facts, and whether all members were probed, or `None` during shutdown. If others
     /// do not respond within `patience`, their previous state counts.
     pub async fn facts(self: &Arc<Self>, patience: Duration) -> Option<(MemberFacts, bool)> {
-        let responses = self.probe(patience).await;
+        self.gather(self.probe(patience).await).await
+    }
 
+    async fn gather(self: &Arc<Self>, responses: Responses<Probed>) -> Option<(MemberFacts, bool)> {
         // An owned guard, because the blocking task keeps running if the request is cancelled.
         let mut state = self.state.clone().lock_owned().await;
         let this = self.clone();
         let gather = move || {
             let facts = state.metrics.read(this.clock.now_ms());
+            this.latest.lock().clone_from(&facts);
+
             let mut problems = this.forecast(&mut state, &facts);
             problems.extend(this.fault(&mut state, &facts));
             problems.extend(this.protection.problem());

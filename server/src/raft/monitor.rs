@@ -182,7 +182,7 @@ impl Monitor {
             self.check_as_follower(&mut table)
         };
         let unreachable = cluster_impairment == Some(Impairment::LeaderUnreachable);
-        self.parts.meters.unreachable.set(u8::from(unreachable));
+        self.parts.meters.unreachable.set(f64::from(unreachable));
 
         let committed = table.leader_committed.max(metrics.cluster_committed.map_or(0, |id| id.index));
         let is_behind = committed > applied;

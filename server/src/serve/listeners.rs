@@ -16,7 +16,7 @@ use crate::api;
 use crate::checks::CheckResults;
 use crate::config::{Config, Listen, ListenAddress, ListenUrl};
 use crate::credentials::{Passwords, Tokens};
-use crate::gateway::{Gate, Gateway, Monitor, MonitoringLayer, Pages, Starting, V2};
+use crate::gateway::{Gate, Gateway, MonitoringLayer, Pages, Sampler, Starting, V2};
 use crate::metrics::{Grpc, Requests};
 use crate::node::Node;
 use crate::process::readiness::Readiness;
@@ -118,23 +118,23 @@ pub fn open_services(
     let Frontend { pages, grpc, audit, checks, scrape, .. } = frontend;
     let problems = scrape.problems.clone();
     servers.spawn(scrape.run_until(stopped(stopping.clone())));
-    let monitor = Arc::new(Monitor::new(node, grpc.clone(), problems.clone()));
+    let sampler = Arc::new(Sampler::new(node, grpc.clone()));
     let parts = api::Parts {
         budget,
         metrics: grpc,
         audit,
         credentials,
         checks,
-        problems,
+        problems: problems.clone(),
         stopping: stopping.clone(),
     };
     let api = api::Api::new(config, node, identity, parts);
 
     if config.http.has_console() {
-        servers.spawn(monitor.clone().record_until(stopped(stopping.clone())));
+        servers.spawn(sampler.clone().record_until(stopped(stopping.clone())));
     }
     let v2 = V2::new(node, identity.cluster.0);
-    ports.clients.advance(Gateway::new(config.http.clone(), api, pages, monitor, v2));
+    ports.clients.advance(Gateway::new(config.http.clone(), api, pages, problems, sampler, v2));
 }
 
 /// A listener for clients, with TLS if its address has an `https` URL.

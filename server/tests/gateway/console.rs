@@ -80,26 +80,6 @@ fn console_actions_require_auth_or_full_mode() {
 }
 
 #[test]
-fn status_names_the_unreachable_members_without_a_quorum() {
-    let mut cluster = Cluster::start(3);
-    let port = cluster.members[0].launch.client_port;
-    let reachable = |status: &Value| {
-        status["members"].as_array().unwrap().iter().filter(|member| member["applied"].is_u64()).count()
-    };
-    poll(port, "/ui/status", |status| status["leader"].is_string() && reachable(status) == 3);
-
-    cluster.members[1].kill();
-    cluster.members[2].kill();
-    let status = poll(port, "/ui/status", |status| {
-        status["leaderless_since_unix_ms"].is_u64() && reachable(status) == 1
-    });
-    assert_eq!((&status["leader"], status["members"].as_array().unwrap().len()), (&Value::Null, 3));
-    let quorum = &status["quorum"];
-    assert_eq!((&quorum["voters"], &quorum["needed"]), (&json!(3), &json!(2)));
-    assert_eq!(quorum["missing"].as_array().unwrap().len(), 2);
-}
-
-#[test]
 fn times_endpoint_reports_when_new_revisions_were_written() {
     let server = Server::start();
     let port = server.launch.client_port;

@@ -1,7 +1,7 @@
 //! Tests `tenure doctor`. Each test creates the conditions of some findings.
 
 use serde_json::Value;
-use tenure_harness::{Cluster, Launch, Server, earlier_level, earlier_program, eventually, free_port};
+use tenure_harness::{Cluster, Launch, Server, earlier_level, earlier_program, eventually, free_port, get};
 use tenure_proto::etcdserverpb::alarm_request::AlarmAction;
 use tenure_proto::etcdserverpb::{AlarmRequest, AlarmType};
 
@@ -191,12 +191,42 @@ fn doctor_fails_for_an_unreachable_endpoint_that_is_no_member() {
 }
 
 #[test]
-fn doctor_reads_the_disk_space_from_the_metrics() {
-    let server = Server::start();
-    let output = tenure(&["doctor", "-o", "json", "--endpoints", &server.endpoint()]);
+fn doctor_reads_the_status_over_tls_without_the_gateway_or_the_metrics() {
+    let dir = tempfile::tempdir().unwrap();
+    let ca = tenure_harness::CertificateAuthority::new(dir.path(), "ca");
+    let (cert, key) = ca.issue("127.0.0.1", 1);
+    let secure = format!("https://127.0.0.1:{}", free_port());
+    let server = Server::start_configured(|launch| {
+        launch.extra_flags = vec![
+            format!("--listen-client-urls={},{secure}", launch.endpoint()),
+            format!("--cert-file={}", cert.display()),
+            format!("--key-file={}", key.display()),
+            "--enable-grpc-gateway=false".to_owned(),
+        ];
+    });
+
+    let output =
+        tenure(&["doctor", "-o", "json", "--endpoints", &secure, "--cacert", ca.file.to_str().unwrap()]);
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();
-    let bytes =
-        |name: &str| report["members"][0]["metrics"][format!("{name}{{disk=\"store\"}}")].as_f64().unwrap();
+    let figures = &report["members"][0]["figures"];
+    assert_eq!(figures["version"], env!("CARGO_PKG_VERSION"), "{report}");
+    assert!(figures["fileBytes"].as_u64().unwrap() > 0, "{report}");
+
+    let (_, metrics) = get(server.launch.client_port, "/metrics");
+    assert!(
+        metrics.contains("\npromhttp_metric_handler_requests_total{code=\"200\"} 1\n"),
+        "doctor has scraped"
+    );
+}
+
+#[test]
+fn metrics_have_the_space_of_the_disk() {
+    let server = Server::start();
+    let (_, metrics) = get(server.launch.client_port, "/metrics");
+    let bytes = |name: &str| -> f64 {
+        let series = format!("{name}{{disk=\"store\"}} ");
+        metrics.lines().find_map(|line| line.strip_prefix(&series)).unwrap().parse().unwrap()
+    };
 
     let stats = rustix::fs::statvfs(&server.launch.data_dir).unwrap();
     let capacity = stats.f_blocks as f64 * stats.f_frsize as f64;
@@ -315,9 +345,17 @@ fn doctor_finds_a_member_of_an_earlier_release() {
         _ => &["mixed-versions"],
     };
     expect_findings(&endpoint, &[], expected);
-    let findings =
-        expect_findings(&endpoint, &["--max-lag=1000"], &[expected, &["member-unchecked"]].concat());
-    assert!(findings.contains("m0 is too old to apply the limit for member-lagging"), "{findings}");
+    expect_findings(&endpoint, &["--max-lag=1000"], expected);
+
+    // The figures of the earlier member come from its metrics.
+    run_ok(&["put", "key", "value", "--endpoints", &endpoint]);
+    eventually("the members' figures agree", TIMEOUT, || {
+        let output = tenure(&["doctor", "-o", "json", "--endpoints", &endpoint]);
+        let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+        let [earlier, current] = [0, 1].map(|member| &report["members"][member]["figures"]);
+        let names = ["featureLevel", "hasLeader", "keys", "dataBytes", "quotaBytes"];
+        names.iter().all(|name| !current[name].is_null() && earlier[name] == current[name]).then_some(())
+    });
 
     cluster.members[0].stop();
     cluster.members[0].launch.program = Launch::program_under_test();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use tenure_harness::{Cluster, eventually, free_port};
+use tenure_harness::{Cluster, eventually, free_port, post};
 
 use crate::doctor::expect_findings;
 use crate::fixture::{Client, TIMEOUT, run_ok, tenure};
@@ -95,6 +95,8 @@ async fn member_that_copies_the_data_gives_its_reason_and_is_not_to_be_emptied()
     eventually("the member's reason", TIMEOUT, || {
         doctor(&["--endpoints", &both]).contains("not serving clients yet: catching up").then_some(())
     });
+    let (_, status) = post(cluster.members[added].launch.client_port, "/v1/problems/status", "{}");
+    assert!(status.contains(r#""waiting":"catching up"#), "{status}");
     // The first member repeats its attempts to connect only after a pause.
     eventually("the connections", TIMEOUT, || {
         doctor(&["--endpoints", &first]).contains("has not caught up yet").then_some(())

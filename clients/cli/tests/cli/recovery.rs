@@ -179,6 +179,9 @@ fn assert_waits(member: &Server, reason: &str) {
     eventually("the status has the reason", TIMEOUT, || {
         call(member, "/v3/maintenance/status", "{}")["errors"].to_string().contains(reason).then_some(())
     });
+    eventually("the typed status has the reason", TIMEOUT, || {
+        call(member, "/v1/problems/status", "{}")["waiting"].as_str()?.contains(reason).then_some(())
+    });
     assert!(get(port, "/metrics").1.contains("\netcd_server_has_leader "));
     assert!(!member.latest_log().contains("ready to serve"));
 }

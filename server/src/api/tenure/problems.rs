@@ -8,7 +8,8 @@ use tenure_problems::{Kind, Problem, members};
 use tenure_proto::internal::{Author, Claims};
 use tenure_proto::tenure::v1::retire_request::Subject;
 use tenure_proto::tenure::v1::{
-    self, ListProblemsRequest, ListProblemsResponse, RetireRequest, RetireResponse,
+    ListProblemsRequest, ListProblemsResponse, MemberStatus, MemberStatusRequest, RetireRequest,
+    RetireResponse,
 };
 use tenure_recipes::{Reason, Refusal, job};
 use tonic::{Request, Response, Status};
@@ -67,6 +68,10 @@ impl problems_server::Problems for ProblemsService {
         Ok(Response::new(response))
     }
 
+    async fn status(&self, _: Request<MemberStatusRequest>) -> Result<Response<MemberStatus>, Status> {
+        Ok(Response::new(self.problems.status()))
+    }
+
     async fn retire(&self, request: Request<RetireRequest>) -> Result<Response<RetireResponse>, Status> {
         let needed = |request: &RetireRequest| match &request.subject {
             Some(Subject::Job(name)) => claims::to_run_job(name),
@@ -105,12 +110,12 @@ fn select(report: &Report, view: &View, author: &Author, has_explained: bool) ->
     };
 
     let to_message = |problem: &Problem| {
-        let mut listed =
-            v1::Problem { explained: sees_hosts && problem.is_explained, ..problem.to_message() };
+        let mut problem = problem.clone();
+        problem.is_explained &= sees_hosts;
         if let Some(cause) = problem.cause.as_ref().filter(|_| sees_hosts) {
-            listed.message = format!("{}, because {cause}", listed.message);
+            problem.predicate = format!("{}, because {cause}", problem.predicate);
         }
-        listed
+        problem.to_message()
     };
 
     let mut shown = report.problems().into_iter().filter(is_shown);

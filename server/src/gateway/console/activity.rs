@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::metrics::Calls;
 
-/// Number of samples; 15 minutes at the monitor's interval.
+/// Number of samples; 15 minutes at the sampler's interval.
 const SAMPLES_MAX: usize = 180;
 const LEADERS_MAX: usize = 50;
 /// Number of seconds with writes whose revisions have a time; at least nine hours.
@@ -76,11 +76,6 @@ impl Activity {
         // The first mark has no lower bound, so it dates nothing.
         let index = self.marks.partition_point(|mark| mark.revision < revision);
         self.marks.get(index).filter(|_| index > 0).map_or(0, |mark| mark.unix_ms)
-    }
-
-    /// Returns the time at which this member lost its leader, if it has none.
-    pub fn leaderless_since(&self) -> Option<u64> {
-        self.leaders.back().filter(|last| last.leader.is_none()).map(|last| last.unix_ms)
     }
 
     /// Builds the body of `/ui/activity`. Ids are strings, as in the JSON API.

@@ -27,7 +27,7 @@ pub async fn describe(shared: &Shared, head: &Parts) -> Option<Value> {
         shared.api.call(method, call::local_head(head), &AuthStatusRequest {}, |author| async { Ok(author) });
 
     match tokio::time::timeout(PATIENCE, identify).await.ok()? {
-        Ok(author) => Some(describe_author(&shared.monitor.view.machine(), &author)),
+        Ok(author) => Some(describe_author(&shared.sampler.view.machine(), &author)),
         Err(status) => lacks_credentials(&status).then(|| json!({ "refusal": LOGIN_ENDED })),
     }
 }

@@ -46,7 +46,7 @@ impl DiskMetrics {
         let Meters { disk, leaders, .. } = &*self.meters;
         facts.log_file_bytes = usage::used_bytes(&self.log_dir);
         facts.fsync_s = disk.recent_sync().as_secs_f64();
-        facts.disk_wait_s = leaders.log_wait.get().max(leaders.store_wait.get());
+        facts.disk_wait_s = leaders.disk_wait_s();
         facts.is_reclaim_failing = disk.reclaim_failing.get() > 0.0;
 
         let log = ("tenure_log_disk_bytes", "Disk space of the Raft log's files, as `du` reports it.");

@@ -5,6 +5,7 @@ use tenure_data::founding::FORCED_FINGERPRINT;
 use tenure_data::ids::ClusterId;
 use tenure_data::urls::Address;
 use tenure_proto::internal::{MemberFacts, Timeline};
+use tenure_proto::tenure::v1::member_status::Origin;
 use tenure_state::Member;
 
 use crate::config::Config;
@@ -26,7 +27,7 @@ pub struct IdentityMetrics {
 
 impl IdentityMetrics {
     pub fn new(node: &Node, config: &Config, registry: &Registry) -> IdentityMetrics {
-        register_origin(node.peers.timeline(), registry);
+        register_origin(origin_of(node.peers.timeline()), registry);
 
         let gauge = |name, help| registry.gauge((name, help), &[]);
         let calls = (
@@ -88,21 +89,26 @@ fn source_of(timeline: &Timeline) -> ClusterId {
     ClusterId(timeline.predecessors.first().copied().unwrap_or(timeline.source_cluster))
 }
 
-fn register_origin(timeline: Option<&Timeline>, registry: &Registry) {
-    let origin = match timeline {
+pub fn origin_of(timeline: Option<&Timeline>) -> Origin {
+    let kind = match timeline {
         None => "flags",
         Some(timeline) if timeline.is_initial => "init",
         Some(timeline) if timeline.fingerprint == FORCED_FINGERPRINT => "force",
         Some(_) => "restore",
     };
-    let source = timeline.map(source_of).filter(|source| source.0 != 0);
-    let source = source.map(|source| source.to_string()).unwrap_or_default();
+    Origin {
+        kind: kind.to_owned(),
+        source: timeline.map_or(0, |timeline| source_of(timeline).0),
+        unix_s: timeline.map_or(0, |timeline| timeline.unix_ms / 1_000),
+    }
+}
 
+fn register_origin(Origin { kind, source, unix_s }: Origin, registry: &Registry) {
+    let source = if source == 0 { String::new() } else { ClusterId(source).to_string() };
     let descriptor = (
         "tenure_cluster_origin_timestamp_seconds",
         "Time at which the cluster began by `init`, `restore` or `force`, with the ID of the source cluster. \
          0 with the origin `flags` if this member knows of none of these.",
     );
-    let unix_s = timeline.map_or(0, |timeline| timeline.unix_ms / 1_000);
-    registry.gauge(descriptor, &[("origin", origin), ("source", &source)]).set(unix_s as f64);
+    registry.gauge(descriptor, &[("origin", &kind), ("source", &source)]).set(unix_s as f64);
 }

@@ -1,8 +1,8 @@
 //! The subcommand `doctor`, which examines all members and prints each problem with its remedy.
 
 mod checks;
+mod earlier;
 mod endpoints;
-mod metrics;
 mod overview;
 mod problems;
 mod report;
@@ -17,9 +17,9 @@ use clap::Args;
 use futures::future::join_all;
 use serde_json::{Value, json};
 use tenure_problems::{Code, members};
+use tenure_proto::tenure::v1::MemberStatus;
 
 use self::checks::{Finding, Thresholds};
-use self::metrics::Metrics;
 use self::overview::{Member, Overview};
 use self::problems::Listed;
 use self::report::Report;
@@ -31,8 +31,8 @@ use crate::output::{self, Format, Output, escape};
 
 const HELP: &str = "\
 Says whether the cluster serves, and then lists the problems, causes before their effects. Reads the
-status and the metrics of every member, also without a quorum, and changes nothing. The JSON output
-has every problem and the members' figures, but no keys or values, so it can go into a bug report.
+status of every member, also without a quorum, and changes nothing. The JSON output has every
+problem and the members' figures, but no keys or values, so it can go into a bug report.
 Overdue and failed jobs are findings too, with their names if the user may read all jobs.
 Shows the origin and the number of keys of each cluster that it finds, and judges each by itself.
 
@@ -132,14 +132,16 @@ impl Doctor {
     async fn collect(&self) -> Result<(Overview, Vec<Listed>), Failure> {
         let deadline = Instant::now() + SETTLING_TIME;
         loop {
-            let overview = Overview::collect_confirmed(&self.endpoints).await?;
+            let mut overview = Overview::collect_confirmed(&self.endpoints).await?;
             let collect = |cluster| Listed::collect(&self.endpoints, cluster, self.thresholds.limits());
             let lists = join_all(overview.clusters.iter().map(collect)).await;
 
             let mut clusters = overview.clusters.iter().zip(&lists);
             let may_heal =
-                clusters.any(|(cluster, list)| cluster.is_confirmed && list.has_broken_link(cluster));
+                clusters.any(|(cluster, list)| cluster.is_confirmed() && list.has_broken_link(cluster));
             if !may_heal || Instant::now() >= deadline {
+                // For its list, each member has examined its disks and jobs, and tried its missing connections.
+                overview.refresh_health(&self.endpoints).await;
                 return Ok((overview, lists));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -167,10 +169,12 @@ impl Doctor {
             for mut finding in findings {
                 if !is_one_cluster {
                     finding.problem = format!("in cluster {:x}, {}", cluster.cluster_id, finding.problem);
+                    finding.predicate = None;
                 }
                 if !overview.splits.is_empty() && MEMBERSHIP_FINDINGS.contains(&&*finding.code) {
                     finding.remedy =
                         "first resolve the split; until then, start or change no member".to_owned();
+                    finding.general_remedy = None;
                 }
                 all.push(finding);
             }
@@ -247,7 +251,21 @@ fn member_json(member: &Member, cluster_id: u64) -> Value {
         "name": member.name,
         "voter": !member.is_learner,
         "endpoint": report.map(|report| &report.address),
-        "error": member.report.as_ref().err(),
-        "metrics": report.and_then(|report| report.metrics.as_ref().ok()).map(Metrics::anonymous),
+        "error": member.report.as_ref().err().map(|absence| &absence.reason),
+        "figures": report.and_then(Report::health).map(figures_json),
+    })
+}
+
+fn figures_json(health: &MemberStatus) -> Value {
+    json!({
+        "version": health.version,
+        "startedUnixMs": health.started_unix_ms,
+        "featureLevel": health.level,
+        "hasLeader": health.has_leader,
+        "keys": health.keys,
+        "dataBytes": health.data_bytes,
+        "quotaBytes": health.quota_bytes,
+        "fileBytes": health.file_bytes,
+        "diskWaitMs": health.disk_wait_ms,
     })
 }

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use clap::Args;
-use tenure_problems::{Kind, Severity};
+use tenure_problems::{Kind, Severity, shell_word};
 use tenure_proto::tenure::v1::{Problem, ProblemLimits};
 use tenure_state::Revision;
 use tenure_state::raise::{self, Skip};
 
-use super::overview::{Cluster, Member};
+use super::overview::{Absence, Cause, Cluster, Member, State};
 use super::verdict;
 use crate::duration::{self, now_unix_ms};
 
@@ -57,6 +57,10 @@ pub struct Finding {
     pub code: String,
     pub problem: String,
     pub remedy: String,
+    /// The rest of `problem`, if that starts with a named subject.
+    pub predicate: Option<String>,
+    /// `remedy` with `NAME` for the subject's name. `None` if it is the same for all subjects.
+    pub general_remedy: Option<String>,
     /// The kind and the name of the subject, as in a [`Problem`]. The cluster's name is empty.
     pub kind: String,
     pub name: String,
@@ -70,6 +74,8 @@ pub fn error(code: &str, problem: String, remedy: impl Into<String>) -> Finding 
         code: code.to_owned(),
         problem,
         remedy: remedy.into(),
+        predicate: None,
+        general_remedy: None,
         kind: Kind::Cluster.as_str().to_owned(),
         name: String::new(),
         since_unix_ms: 0,
@@ -80,23 +86,33 @@ pub fn warning(code: &str, problem: String, remedy: impl Into<String>) -> Findin
     Finding { severity: Severity::Warning, ..error(code, problem, remedy) }
 }
 
-fn member_error(code: &str, member: &Member, predicate: &str, remedy: impl Into<String>) -> Finding {
+/// `remedy` has `{}` for the member's name.
+fn member_error(code: &str, member: &Member, predicate: &str, remedy: &str) -> Finding {
     let name = member.label();
-    let finding = error(code, format!("member {name} {predicate}"), remedy);
-    Finding { kind: Kind::Member.as_str().to_owned(), name, ..finding }
-}
-
-impl From<Problem> for Finding {
-    fn from(Problem { code, severity, message, remedy, kind, name, since_unix_ms, .. }: Problem) -> Finding {
-        let severity = if severity == Severity::Error.as_str() { Severity::Error } else { Severity::Warning };
-        Finding { severity, code, problem: message, remedy, kind, name, since_unix_ms }
+    let finding = error(code, format!("member {name} {predicate}"), remedy.replace("{}", &shell_word(&name)));
+    Finding {
+        kind: Kind::Member.as_str().to_owned(),
+        name,
+        predicate: Some(predicate.to_owned()),
+        general_remedy: Some(remedy.replace("{}", "NAME")),
+        ..finding
     }
 }
 
-impl Finding {
-    /// Returns the rest of the problem, if that starts with a named subject.
-    pub fn predicate(&self) -> Option<&str> {
-        self.problem.strip_prefix(&format!("{} {} ", self.kind, self.name))
+impl From<Problem> for Finding {
+    fn from(problem: Problem) -> Finding {
+        let is_error = problem.severity == Severity::Error.as_str();
+        Finding {
+            severity: if is_error { Severity::Error } else { Severity::Warning },
+            code: problem.code,
+            problem: problem.message,
+            remedy: problem.remedy,
+            predicate: (!problem.name.is_empty()).then_some(problem.predicate),
+            general_remedy: Some(problem.general_remedy),
+            kind: problem.kind,
+            name: problem.name,
+            since_unix_ms: problem.since_unix_ms,
+        }
     }
 }
 
@@ -108,29 +124,31 @@ pub fn is_of_cluster(kind: &str) -> bool {
 pub fn run(cluster: &Cluster, listed: Vec<Finding>) -> Vec<Finding> {
     // The members that a recovery has left behind lack the others by intention.
     let mut findings = missing_leader(cluster);
-    findings.extend(missing_members(cluster).filter(|_| !cluster.is_replaced));
+    findings.extend(missing_members(cluster).filter(|_| cluster.state != State::Replaced));
     findings.extend(listed);
     findings.extend(held_level(cluster));
     findings.extend(revision_ahead(cluster, now_unix_ms().unsigned_abs()));
-    findings.extend(missing_metrics(cluster));
+    findings.extend(missing_health(cluster));
     findings
 }
 
 /// Reports the loss of the quorum, or else each running member that cannot reach a leader.
 fn missing_leader(cluster: &Cluster) -> Vec<Finding> {
-    if !cluster.has_leader && !cluster.is_replaced && cluster.responding_voters() < cluster.quorum() {
+    if matches!(cluster.state, State::Starting | State::Leaderless)
+        && cluster.responding_voters() < cluster.quorum()
+    {
         return vec![missing_quorum(cluster)];
     }
 
     let cut_off = cluster.members.iter().filter(|member| match &member.report {
-        Ok(report) => !member.is_waiting && report.is_cut_off(),
-        Err(_) => member.lacks_leader,
+        Ok(report) => !member.is_waiting() && report.is_cut_off(),
+        Err(absence) => absence.cause == Cause::LacksLeader,
     });
     let predicate = "is running but has no connection to a leader";
     let mut findings: Vec<_> =
         cut_off.map(|member| member_error("no-leader", member, predicate, CHECK_LINKS)).collect();
 
-    if !cluster.is_confirmed && cluster.working_voters().next().is_some() {
+    if !cluster.is_confirmed() && cluster.working_voters().next().is_some() {
         findings.push(error(
             "no-quorum",
             "the cluster has a leader, but no quorum has confirmed a read".to_owned(),
@@ -146,7 +164,7 @@ fn missing_quorum(cluster: &Cluster) -> Finding {
         is permanently lost, follow docs/operations/recovery.md";
     let remedy = match cluster.headcount {
         // Members without a cluster are being founded or recovered, and must not be forced.
-        _ if cluster.is_starting => {
+        _ if cluster.state == State::Starting => {
             "see what the members wait for, in the findings `member-waiting`".to_owned()
         }
         Some(count) if count.responding == count.known => CHECK_LINKS.to_owned(),
@@ -154,7 +172,7 @@ fn missing_quorum(cluster: &Cluster) -> Finding {
         None => START.to_owned(),
     };
 
-    let cause = if cluster.headcount.is_some() && !cluster.is_starting {
+    let cause = if cluster.headcount.is_some() && cluster.state != State::Starting {
         "the members cannot be listed, because a login needs a leader or only learners respond".to_owned()
     } else {
         verdict::outage(cluster).unwrap_or_default()
@@ -165,10 +183,13 @@ fn missing_quorum(cluster: &Cluster) -> Finding {
 
 /// Reports each member that has started once, but gives no status.
 fn missing_members(cluster: &Cluster) -> impl Iterator<Item = Finding> {
-    let started = cluster.members.iter().filter(|member| !member.is_waiting && !member.name.is_empty());
+    let started = cluster.members.iter().filter(|member| !member.name.is_empty());
     started.filter_map(|member| {
-        let reason = member.report.as_ref().err().filter(|_| !member.lacks_leader)?;
-        if member.refuses {
+        let Absence { cause, reason } = member.report.as_ref().err()?;
+        if matches!(cause, Cause::Waits | Cause::LacksLeader) {
+            return None;
+        }
+        if *cause == Cause::Refuses {
             let predicate = format!("is running, but cannot be queried: {reason}");
             let remedy = "check the credentials and the certificates of both sides, and read its log";
             return Some(member_error("member-unreachable", member, &predicate, remedy));
@@ -181,10 +202,10 @@ fn missing_members(cluster: &Cluster) -> impl Iterator<Item = Finding> {
         }
 
         // A replacement needs a quorum, and emptying a directory without one can destroy the last copy.
-        let if_lost = if cluster.is_confirmed && cluster.responding_voters() >= cluster.quorum() {
-            format!("run `tenure member replace {}` first", member.label())
+        let if_lost = if cluster.is_confirmed() && cluster.responding_voters() >= cluster.quorum() {
+            "run `tenure member replace {}` first"
         } else {
-            "see docs/operations/recovery.md".to_owned()
+            "see docs/operations/recovery.md"
         };
         let remedy = format!(
             "start it, or resume it; if it has lost its data, {if_lost}; if it is running, check its \
@@ -193,7 +214,7 @@ fn missing_members(cluster: &Cluster) -> impl Iterator<Item = Finding> {
 
         let tolerated = cluster.tolerated_failures();
         let predicate = format!("is unreachable: {reason}; further failures tolerated: {tolerated}");
-        Some(member_error("member-unreachable", member, &predicate, remedy))
+        Some(member_error("member-unreachable", member, &predicate, &remedy))
     })
 }
 
@@ -220,9 +241,7 @@ fn revision_ahead(cluster: &Cluster, now_ms: u64) -> Option<Finding> {
 /// That is intended, so it is only a reminder for the end of an upgrade, and not a problem.
 fn held_level(cluster: &Cluster) -> Option<Finding> {
     let limited = cluster.reports().filter(|(_, report)| {
-        let [level, level_limit, level_supported] = ["", "_limit", "_supported"]
-            .map(|suffix| report.metric(&format!("tenure_feature_level{suffix}")));
-        level.zip(level_limit).is_some_and(|(level, limit)| Some(level.max(limit)) < level_supported)
+        report.health().is_some_and(|health| health.level.max(health.level_limit) < health.level_supported)
     });
     let names: Vec<String> = limited.map(|(member, _)| member.label()).collect();
 
@@ -235,14 +254,14 @@ fn held_level(cluster: &Cluster) -> Option<Finding> {
     })
 }
 
-/// Reports each responding member whose metrics could not be read, so that some checks skip it.
-fn missing_metrics(cluster: &Cluster) -> impl Iterator<Item = Finding> {
+/// Reports each responding member whose typed status could not be read, so that some checks skip it.
+fn missing_health(cluster: &Cluster) -> impl Iterator<Item = Finding> {
     cluster.reports().filter_map(|(member, report)| {
-        let reason = report.metrics.as_ref().err()?;
+        let reason = report.health.as_ref().err()?;
         Some(warning(
             "no-metrics",
             format!(
-                "the disk, version and certificates of member {} were not checked: cannot read /metrics at {}: \
+                "the disk, version and certificates of member {} were not checked: cannot read its status at {}: \
                  {reason}",
                 member.label(),
                 report.address
@@ -265,9 +284,6 @@ mod tests {
             name: "m1".to_owned(),
             peer_urls: Vec::new(),
             is_learner: false,
-            is_waiting: false,
-            refuses: false,
-            lacks_leader: false,
             report: Ok(report),
         };
         Cluster { members: vec![member], ..Cluster::default() }

@@ -7,9 +7,10 @@ use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tenure_problems::members;
 use tenure_proto::etcdserverpb::{self, AlarmType};
+use tenure_proto::majority;
+use tenure_proto::tenure::v1::MemberStatus;
 
-use super::metrics::Metrics;
-use super::report::{CALL_TIMEOUT, Report, fetch_metrics};
+use super::report::{CALL_TIMEOUT, Report, health_at};
 use super::splits::{self, Split};
 use crate::connection::Endpoints;
 use crate::failure::{Failure, Obstacle};
@@ -40,16 +41,35 @@ pub struct Cluster {
     pub listed: Vec<etcdserverpb::Member>,
     /// Present if no members are listed.
     pub headcount: Option<Headcount>,
-    pub has_leader: bool,
-    /// True if [`Overview::collect_confirmed`] has made a linearizable read.
-    pub is_confirmed: bool,
-    /// True if members wait for their cluster, and none is listed as a voter yet.
-    pub is_starting: bool,
-    /// True if it has no leader, and a cluster with a leader has taken over one of its addresses.
-    pub is_replaced: bool,
+    pub state: State,
 }
 
-/// Numbers of members, including learners, from the metrics. Those need no login.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub enum State {
+    /// It has a leader, and [`Overview::collect_confirmed`] has made a linearizable read.
+    Confirmed,
+    /// It has a leader, but no read has confirmed a quorum.
+    Unconfirmed,
+    /// It has no leader, because members wait for their cluster and none is listed as a voter yet.
+    Starting,
+    /// It has no leader, and a cluster with a leader has taken over one of its addresses.
+    Replaced,
+    /// It has no leader for another reason.
+    #[default]
+    Leaderless,
+}
+
+impl State {
+    fn of(has_leader: bool, is_starting: bool) -> State {
+        match (has_leader, is_starting) {
+            (true, _) => State::Unconfirmed,
+            (false, true) => State::Starting,
+            (false, false) => State::Leaderless,
+        }
+    }
+}
+
+/// Numbers of members, including learners, from the typed statuses. Those need no login.
 #[derive(Clone, Copy)]
 pub struct Headcount {
     pub responding: usize,
@@ -64,14 +84,24 @@ pub struct Member {
     pub name: String,
     pub peer_urls: Vec<String>,
     pub is_learner: bool,
-    /// True if the member does not serve clients yet. It may then have no report.
-    pub is_waiting: bool,
-    /// True if it has no report, because it refuses the queries or the TLS handshake fails.
-    pub refuses: bool,
-    /// True if it has no report, because a login needs a leader.
-    pub lacks_leader: bool,
-    /// The member's state, or the reason why it could not be read.
-    pub report: Result<Report, String>,
+    pub report: Result<Report, Absence>,
+}
+
+/// The reason why a member has no report.
+pub struct Absence {
+    pub cause: Cause,
+    pub reason: String,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Cause {
+    /// It does not serve clients yet.
+    Waits,
+    /// It refuses the queries, or the TLS handshake fails.
+    Refuses,
+    /// A login needs a leader, which it lacks.
+    LacksLeader,
+    Unreachable,
 }
 
 /// The result of the queries at one address.
@@ -87,9 +117,25 @@ impl Overview {
     pub async fn collect_confirmed(endpoints: &Endpoints) -> Result<Overview, Failure> {
         let mut overview = Overview::collect(endpoints).await?;
         for cluster in &mut overview.clusters {
-            cluster.is_confirmed = cluster.confirm(endpoints).await;
+            if cluster.confirm(endpoints).await {
+                cluster.state = State::Confirmed;
+            }
         }
         Ok(overview)
+    }
+
+    /// Reads the typed statuses again. A member that no longer responds keeps its previous one.
+    pub async fn refresh_health(&mut self, endpoints: &Endpoints) {
+        let members = self.clusters.iter_mut().flat_map(|cluster| &mut cluster.members);
+        let reports = members.filter_map(|member| member.report.as_mut().ok());
+        let refresh = async |report: &mut Report| {
+            // A load balancer may lead to another member now.
+            let health = health_at(endpoints, &report.address).await;
+            if let Some(health) = health.filter(|health| health.member == report.member_id()) {
+                report.health = Ok(health);
+            }
+        };
+        join_all(reports.filter(|report| report.health.is_ok()).map(refresh)).await;
     }
 
     /// Queries the configured addresses, then the advertised addresses of the remaining members.
@@ -104,7 +150,7 @@ impl Overview {
         }
 
         // Without any report of a leader, a refusal could hide a cluster that serves.
-        if !clusters.iter().any(|cluster| cluster.has_leader)
+        if !clusters.iter().any(Cluster::has_leader)
             && let Some(refusal) = find_refusal(endpoints, &responses).await
         {
             return Err(refusal);
@@ -113,11 +159,13 @@ impl Overview {
             return Overview::without_member_list(endpoints, responses).await;
         }
 
-        let serving = clusters.iter().filter(|cluster| cluster.has_leader).flat_map(Cluster::reports);
+        let serving = clusters.iter().filter(|cluster| cluster.has_leader()).flat_map(Cluster::reports);
         let serving: Vec<String> = serving.map(|(_, report)| endpoints.url_of(&report.address)).collect();
-        for cluster in clusters.iter_mut().filter(|cluster| !cluster.has_leader) {
+        for cluster in clusters.iter_mut().filter(|cluster| !cluster.has_leader()) {
             let mut urls = cluster.listed.iter().flat_map(|member| &member.client_urls);
-            cluster.is_replaced = urls.any(|url| serving.contains(&endpoints.url_of(url)));
+            if urls.any(|url| serving.contains(&endpoints.url_of(url))) {
+                cluster.state = State::Replaced;
+            }
         }
 
         let mut overview = Overview::default();
@@ -147,19 +195,18 @@ impl Overview {
         endpoints: &Endpoints,
         responses: Vec<Response>,
     ) -> Result<Overview, Failure> {
-        // A login needs a quorum, but the metrics do not.
-        let pages = join_all(endpoints.addresses().map(|address| read_metrics(endpoints, address))).await;
-        let pages: Vec<Metrics> = pages.into_iter().flatten().collect();
-        let leaders: Vec<Option<bool>> = pages.iter().map(has_leader).collect();
-        let has_leader = leaders.contains(&Some(true));
+        // A login needs a quorum, but the typed status does not. It has no ID before the node runs.
+        let statuses = join_all(endpoints.addresses().map(|address| health_at(endpoints, address))).await;
+        let statuses: Vec<_> = statuses.into_iter().flatten().filter(|status| status.member != 0).collect();
+        let has_leader = statuses.iter().any(|status| status.has_leader);
         let waiting: Vec<(String, String)> =
             responses.iter().filter_map(|response| response.waiting(None)).collect();
 
-        if !waiting.is_empty() || (!has_leader && leaders.contains(&Some(false))) {
+        if !waiting.is_empty() || (!has_leader && !statuses.is_empty()) {
             let splits = confirm_splits(endpoints, &responses).await;
-            let headcount = Some(Headcount::of(&pages, responses.len()));
-            let cluster =
-                Cluster { headcount, has_leader, is_starting: !waiting.is_empty(), ..Cluster::default() };
+            let headcount = Some(Headcount::of(&statuses, responses.len()));
+            let state = State::of(has_leader, !waiting.is_empty());
+            let cluster = Cluster { headcount, state, ..Cluster::default() };
             return Ok(Overview { clusters: vec![cluster], splits, waiting, ..Overview::default() });
         }
 
@@ -200,8 +247,8 @@ impl Cluster {
             .iter()
             .filter_map(|member| Some((!member.is_learner, member.report.as_ref().ok()?.status.leader != 0)));
         let has_leader = views.max().is_some_and(|(_, has_leader)| has_leader);
-        let is_starting = !members.iter().any(Member::is_voter);
-        Cluster { cluster_id, members, listed, has_leader, is_starting, ..Cluster::default() }
+        let state = State::of(has_leader, !members.iter().any(Member::is_voter));
+        Cluster { cluster_id, members, listed, headcount: None, state }
     }
 
     /// Returns whether any voter completes a linearizable read in time.
@@ -216,9 +263,12 @@ impl Cluster {
         self.members.iter().filter_map(|member| Some((member, member.report.as_ref().ok()?)))
     }
 
-    /// Returns the members whose metrics were read, each with its metrics.
-    pub fn metrics(&self) -> impl Iterator<Item = (&Member, &Metrics)> {
-        self.reports().filter_map(|(member, report)| Some((member, report.metrics.as_ref().ok()?)))
+    pub fn has_leader(&self) -> bool {
+        matches!(self.state, State::Confirmed | State::Unconfirmed)
+    }
+
+    pub fn is_confirmed(&self) -> bool {
+        self.state == State::Confirmed
     }
 
     pub fn voters(&self) -> usize {
@@ -231,18 +281,18 @@ impl Cluster {
 
     /// Returns the reports of the voters that serve clients and have a leader.
     pub fn working_voters(&self) -> impl Iterator<Item = &Report> {
-        let serving = self.reports().filter(|(member, _)| member.is_voter() && !member.is_waiting);
+        let serving = self.reports().filter(|(member, _)| member.is_voter() && !member.is_waiting());
         serving.map(|(_, report)| report).filter(|report| !report.is_cut_off())
     }
 
     /// Returns whether the confirmed read proves that voters work which this command cannot query.
     pub fn has_hidden_voters(&self) -> bool {
-        self.is_confirmed && self.working_voters().count() < self.quorum()
+        self.is_confirmed() && self.working_voters().count() < self.quorum()
     }
 
     /// Returns whether the endpoints lack a leader, but are too few to show that the cluster does.
     pub fn is_inconclusive(&self) -> bool {
-        !self.is_starting && self.headcount.is_some_and(|count| count.omits_majority)
+        self.state == State::Leaderless && self.headcount.is_some_and(|count| count.omits_majority)
     }
 
     pub fn has_alarm(&self, kind: AlarmType) -> bool {
@@ -252,7 +302,7 @@ impl Cluster {
     }
 
     pub fn quorum(&self) -> usize {
-        self.voters() / 2 + 1
+        majority(self.voters())
     }
 
     /// Returns how many of the working voters can fail without the loss of the quorum.
@@ -287,7 +337,7 @@ async fn find_refusal(endpoints: &Endpoints, responses: &[Response]) -> Option<F
     for response in responses {
         if let Err(failure) = &response.result
             && failure.is_refusal()
-            && read_metrics(endpoints, &response.address).await.as_ref().and_then(has_leader) == Some(true)
+            && health_at(endpoints, &response.address).await.is_some_and(|health| health.has_leader)
         {
             return Some(Failure::failed(failure));
         }
@@ -295,27 +345,16 @@ async fn find_refusal(endpoints: &Endpoints, responses: &[Response]) -> Option<F
     None
 }
 
-/// Reads the metrics without a login.
-async fn read_metrics(endpoints: &Endpoints, address: &str) -> Option<Metrics> {
-    let channel = endpoints.open_channel(address).await.ok()?;
-    tokio::time::timeout(CALL_TIMEOUT, fetch_metrics(channel)).await.ok()?.ok()
-}
-
-fn has_leader(metrics: &Metrics) -> Option<bool> {
-    Some(metrics.value("etcd_server_has_leader")? > 0.0)
-}
-
 impl Headcount {
-    fn of(pages: &[Metrics], endpoints: usize) -> Headcount {
-        let ids = |name, label| -> BTreeSet<&str> {
-            let series = pages.iter().flat_map(|metrics| metrics.by_label(name, label));
-            series.filter(|(_, value)| *value > 0.0).map(|(id, _)| id).collect()
-        };
-
-        let responding = ids("etcd_server_id", "server_id");
-        let peers = ids("etcd_network_known_peers", "Remote");
+    fn of(statuses: &[MemberStatus], endpoints: usize) -> Headcount {
+        let responding: BTreeSet<u64> = statuses.iter().map(|status| status.member).collect();
+        let peers = statuses.iter().flat_map(|status| &status.members).map(|member| member.id).collect();
         let known = responding.union(&peers).count();
-        Headcount { responding: responding.len(), known, omits_majority: 2 * endpoints < known }
+        Headcount {
+            responding: responding.len(),
+            known,
+            omits_majority: known.saturating_sub(endpoints) >= majority(known),
+        }
     }
 }
 
@@ -377,30 +416,33 @@ impl Member {
         let response = own.or_else(advertised);
         let reason = response.and_then(Response::waiting_reason);
 
-        let mut refuses = false;
-        let mut lacks_leader = false;
-        let report = match (response.map(|response| (&response.address, &response.result)), &reason) {
-            (None, _) => Err("it advertises no client URL".to_owned()),
+        let absent = |cause, reason| Err(Absence { cause, reason });
+        let report = match (response.map(|response| (&response.address, &response.result)), reason) {
+            (None, _) => absent(Cause::Unreachable, "it advertises no client URL".to_owned()),
             (Some((_, Ok(report))), _) if own.is_some() => Ok(report.clone()),
-            (Some(_), Some(reason)) => Err(reason.clone()),
-            (Some((url, Ok(_))), None) => Err(format!("another member responds at its advertised URL {url}")),
+            (Some(_), Some(reason)) => absent(Cause::Waits, reason),
+            (Some((url, Ok(_))), None) => {
+                absent(Cause::Unreachable, format!("another member responds at its advertised URL {url}"))
+            }
             (Some((url, Err(failure))), None) => {
                 let tls_problem = endpoints.tls_problem(url).await;
-                refuses = tls_problem.is_some() || failure.is_refusal();
-                lacks_leader = failure.obstacle() == Some(&Obstacle::NoLeader);
-                Err(tls_problem.unwrap_or_else(|| failure.to_string()))
+                let cause = match failure.obstacle() {
+                    Some(Obstacle::NoLeader) => Cause::LacksLeader,
+                    _ if tls_problem.is_some() || failure.is_refusal() => Cause::Refuses,
+                    _ => Cause::Unreachable,
+                };
+                absent(cause, tls_problem.unwrap_or_else(|| failure.to_string()))
             }
         };
         let etcdserverpb::Member { id, name, peer_urls, is_learner, .. } = listed.clone();
-        Member {
-            id,
-            name,
-            peer_urls,
-            is_learner,
-            is_waiting: reason.is_some(),
-            refuses,
-            lacks_leader,
-            report,
+        Member { id, name, peer_urls, is_learner, report }
+    }
+
+    /// Returns whether the member does not serve clients yet. It may then have no report.
+    pub fn is_waiting(&self) -> bool {
+        match &self.report {
+            Ok(report) => report.waiting.is_some(),
+            Err(absence) => absence.cause == Cause::Waits,
         }
     }
 

@@ -1,18 +1,16 @@
 //! Fetches and merges the members' lists of problems, and derives findings from them.
 
-use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
 use futures::future::join_all;
 use tenure_grpc::tenure_v1::problems_client::ProblemsClient;
-use tenure_problems::members::{self, LIMITS};
-use tenure_problems::{self as rules, Code};
+use tenure_problems::{self as rules, Code, members};
 use tenure_proto::tenure::v1::{ListProblemsRequest, ListProblemsResponse, Problem, ProblemLimits};
 
 use super::checks::{CHECK_LINKS, Finding, is_of_cluster, warning};
 use super::overview::{Cluster, Member};
 use super::report::{CALL_TIMEOUT, Report};
-use super::text;
+use super::{earlier, text};
 use crate::connection::Endpoints;
 
 /// The problems that can keep a member from serving, with a predicate for each.
@@ -59,7 +57,7 @@ impl Listed {
             std::cmp::Reverse(status.map(|status| (status.leader == member.id, status.raft_applied_index)))
         });
         let calls = members.iter().map(async |member| {
-            if member.is_waiting {
+            if member.is_waiting() {
                 return Err("it does not serve".to_owned());
             }
             let report = member.report.as_ref().map_err(|_| "it cannot be queried")?;
@@ -74,8 +72,9 @@ impl Listed {
                 Ok(list) => list,
                 Err(reason) => {
                     let gap = format!("member {label} has not listed its problems: {reason}");
-                    // Other findings report a member that does not serve, or has no metrics.
-                    if !member.is_waiting && member.report.as_ref().is_ok_and(|report| report.metrics.is_ok())
+                    // Other findings report a member that does not serve, or has no typed status.
+                    if !member.is_waiting()
+                        && member.report.as_ref().is_ok_and(|report| report.health.is_ok())
                     {
                         self.unchecked.push(unchecked(gap.clone()));
                     }
@@ -88,21 +87,8 @@ impl Listed {
                 self.unchecked.push(unchecked(format!("member {label}: {}", list.incomplete.join("; "))));
             }
 
-            // A member of an earlier version has applied the default limits.
-            for (code, strictness) in strictness(&limits).into_iter().filter(|_| !list.applies_limits) {
-                match strictness {
-                    Ordering::Less => list.problems.retain(|problem| problem.code != code.as_str()),
-                    Ordering::Equal => {}
-                    Ordering::Greater => self.unchecked.push(warning(
-                        "member-unchecked",
-                        format!("member {label} is too old to apply the limit for {}", code.as_str()),
-                        "upgrade it, or use the `tenure` of its version",
-                    )),
-                }
-            }
-
             // To a member that is cut off, all others look unreachable, and its member list may be outdated.
-            if cluster.is_confirmed && member.report.as_ref().is_ok_and(Report::is_cut_off) {
+            if cluster.is_confirmed() && member.report.as_ref().is_ok_and(Report::is_cut_off) {
                 let is_of_others = |problem: &Problem| is_of_member_rules(problem) && problem.name != label;
                 list.problems
                     .retain(|one| one.code != Code::MemberUnreachable.as_str() && !is_of_others(one));
@@ -128,7 +114,7 @@ impl Listed {
     pub fn has_broken_link(&self, cluster: &Cluster) -> bool {
         self.problems
             .iter()
-            .any(|problem| running_subject(problem, cluster).is_some_and(|one| !one.is_waiting))
+            .any(|problem| running_subject(problem, cluster).is_some_and(|one| !one.is_waiting()))
     }
 
     /// Returns the problems of the members' state and settings, which are all findings.
@@ -141,22 +127,20 @@ impl Listed {
     pub fn split(&self, cluster: &Cluster, ignores_jobs: bool) -> (Vec<Finding>, Vec<Finding>) {
         let mut findings = self.unchecked.clone();
         // Without a leader no job can run, and other findings say why.
-        if cluster.has_leader && !ignores_jobs {
-            findings.extend(self.job_finding(
-                cluster,
-                Code::JobOverdue,
-                "tenure_jobs_overdue",
-                "overdue jobs",
-            ));
-            findings.extend(self.job_finding(cluster, Code::JobFailed, "tenure_jobs_failed", "failed jobs"));
+        if cluster.has_leader() && !ignores_jobs {
+            let leader = cluster.reports().find(|(member, report)| report.status.leader == member.id);
+            let health = leader.and_then(|(_, report)| report.health());
+            let (overdue, failed) = health.map_or((0, 0), |health| (health.jobs_overdue, health.jobs_failed));
+            findings.extend(self.job_finding(Code::JobOverdue, overdue, "overdue jobs"));
+            findings.extend(self.job_finding(Code::JobFailed, failed, "failed jobs"));
         }
 
         let is_covered = |problem: &Problem| match Code::parse(&problem.code) {
-            Some(Code::JobOverdue | Code::JobFailed) => cluster.has_leader,
+            Some(Code::JobOverdue | Code::JobFailed) => cluster.has_leader(),
             Some(code @ (Code::MemberUnreachable | Code::MemberUnhealthy)) => {
                 let member = cluster.reports().find(|(member, _)| member.label() == problem.name);
                 member.is_none_or(|(member, report)| {
-                    member.is_waiting || code == Code::MemberUnhealthy && report.is_cut_off()
+                    member.is_waiting() || code == Code::MemberUnhealthy && report.is_cut_off()
                 })
             }
             _ => is_of_member_rules(problem),
@@ -168,14 +152,12 @@ impl Listed {
         (findings, others.into_iter().cloned().map(Finding::from).collect())
     }
 
-    /// Names the jobs with a problem. If the user may read none of them, the metrics give their number.
-    fn job_finding(&self, cluster: &Cluster, code: Code, metric: &str, title: &str) -> Option<Finding> {
+    /// Names the jobs with a problem. If the user may read none of them, gives the leader's `count`.
+    fn job_finding(&self, code: Code, count: u32, title: &str) -> Option<Finding> {
         let names = self.problems.iter().filter(|one| one.code == code.as_str()).map(|one| &*one.name);
         let mut jobs = text::list(&names.collect::<Vec<_>>());
         if jobs.is_empty() {
-            let (_, leader) = cluster.reports().find(|(member, report)| report.status.leader == member.id)?;
-            let count = leader.metrics.as_ref().ok()?.value(metric).filter(|count| *count > 0.0)?;
-            jobs = format!("{count} in all");
+            jobs = (count > 0).then(|| format!("{count} in all"))?;
         }
 
         let remedy = "see `tenure ls jobs`; `tenure why NAME` has the remedy for each job";
@@ -189,37 +171,22 @@ fn running_subject<'a>(problem: &Problem, cluster: &'a Cluster) -> Option<&'a Me
     members.find(|member| problem.code == Code::MemberUnreachable.as_str() && member.label() == problem.name)
 }
 
-/// Rewrites the problem of a member that responds to this command, but not to another member. That
+/// Replaces the problem of a member that responds to this command, but not to another member. That
 /// one cannot know that it runs.
 fn refine_broken_link(problem: Problem, cluster: &Cluster) -> Problem {
-    if let Some(member) = running_subject(&problem, cluster) {
-        let subject = format!("member {} ", problem.name);
-        let running = problem.message.replacen(&subject, &format!("{subject}is running, but "), 1);
-        let message = format!("{running}; its peer URL is {}", member.peer_urls.join(","));
-        return Problem { message, remedy: CHECK_LINKS.to_owned(), ..problem };
-    }
-    problem
+    let Some(member) = running_subject(&problem, cluster) else { return problem };
+    let predicate =
+        format!("is running, but {}; its peer URL is {}", problem.predicate, member.peer_urls.join(","));
+    let refined = rules::Problem::new(Code::MemberUnreachable, &problem.name, predicate);
+    rules::Problem { remedy: CHECK_LINKS, ..refined }.to_message()
 }
 
-/// Returns what the metrics of a member that lists no problems say about the member itself.
+/// Returns what the status of a member that lists no problems says about the member itself.
 fn obstacles(member: &Member) -> impl Iterator<Item = Problem> {
-    let metrics = member.report.as_ref().ok().and_then(|report| report.metrics.as_ref().ok());
-    let named = OBSTACLES
-        .into_iter()
-        .filter(move |(code, _)| metrics.is_some_and(|all| all.has_problem(code.as_str(), &member.name)));
-    named.map(|(code, predicate)| rules::Problem::new(code, &member.name, predicate).to_message())
-}
-
-/// Returns each problem that has a limit, and whether that is stricter than its default.
-fn strictness(limits: &ProblemLimits) -> [(Code, Ordering); 5] {
-    let backup_age_s = if limits.max_backup_age_s == 0 { u64::MAX } else { limits.max_backup_age_s };
-    [
-        (Code::MemberLagging, LIMITS.max_lag.cmp(&limits.max_lag)),
-        (Code::SlowDisk, LIMITS.max_fsync_us.cmp(&limits.max_fsync_us)),
-        (Code::LowDiskSpace, limits.min_disk_space.cmp(&LIMITS.min_disk_space)),
-        (Code::OldBackup, LIMITS.max_backup_age_s.cmp(&backup_age_s)),
-        (Code::CertificateExpiry, limits.min_validity_s.cmp(&LIMITS.min_validity_s)),
-    ]
+    let codes = member.report.iter().filter_map(Report::health).flat_map(|health| &health.problem_codes);
+    let present =
+        OBSTACLES.into_iter().filter(move |(code, _)| codes.clone().any(|own| own == code.as_str()));
+    present.map(|(code, predicate)| rules::Problem::new(code, &member.label(), predicate).to_message())
 }
 
 fn is_of_member_rules(problem: &Problem) -> bool {
@@ -242,5 +209,7 @@ async fn fetch(
     let channel = endpoints.connect_to(address).await.map_err(|_| "cannot connect or authenticate")?;
     let request = ListProblemsRequest { limits: Some(limits), ..Default::default() };
     let response = ProblemsClient::new(channel).list(request).await;
-    Ok(response.map_err(|status| status.message().to_owned())?.into_inner())
+    let mut list = response.map_err(|status| status.message().to_owned())?.into_inner();
+    list.problems.iter_mut().for_each(earlier::complete);
+    Ok(list)
 }

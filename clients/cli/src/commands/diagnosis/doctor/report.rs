@@ -1,42 +1,41 @@
 //! Queries one member for everything that it reports about itself and its cluster.
 
-use std::future::poll_fn;
 use std::time::Duration;
 
-use http_body_util::{BodyExt, Limited};
 use tenure_grpc::etcdserverpb::cluster_client::ClusterClient;
 use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
+use tenure_grpc::tenure_v1::problems_client::ProblemsClient;
 use tenure_proto::etcdserverpb::{self, MemberListRequest, StatusRequest, StatusResponse};
+use tenure_proto::tenure::v1::{MemberStatus, MemberStatusRequest};
 use tonic::Code;
-use tonic::body::Body;
-use tonic::codegen::Service;
-use tonic::codegen::http::Request;
 use tonic::transport::Channel;
 
-use super::metrics::Metrics;
+use super::earlier;
 use crate::connection::{Endpoints, lacks_leader, waiting_reason};
 use crate::failure::{Failure, Obstacle};
 
 /// Time limit for each call to a member.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum size of the page of metrics, in bytes.
-const PAGE_BYTES_MAX: usize = 16 << 20;
+/// Time after which a member counts as one of 0.8.0, which holds an unknown call while it waits.
+const EARLIER_AFTER: Duration = Duration::from_secs(2);
 
 /// The responses at one address.
 #[derive(Clone)]
 pub struct Report {
     pub address: String,
+    /// The status of etcd's API.
     pub status: StatusResponse,
     /// The reason why the member does not serve clients yet.
     pub waiting: Option<String>,
-    pub metrics: Result<Metrics, String>,
+    /// The typed status, or the reason why it could not be read.
+    pub health: Result<MemberStatus, String>,
     /// The members that this one knows. A learner lists none.
     pub members: Vec<etcdserverpb::Member>,
 }
 
 impl Report {
-    /// Queries a member's status, member list and metrics. Only the status is required: a failed
-    /// member list is left empty, and a metrics error is stored in the report.
+    /// Queries a member's status, member list and health. Only the status is required: a failed
+    /// member list is left empty, and an error for the health is stored in the report.
     pub async fn fetch(endpoints: &Endpoints, address: &str) -> Result<Report, Failure> {
         let no_response = || {
             Failure::unreachable(format!(
@@ -72,13 +71,13 @@ impl Report {
 
         let mut maintenance = MaintenanceClient::new(authenticated.clone());
         let mut cluster = ClusterClient::new(authenticated);
-        let (status, members, metrics) = tokio::join!(
+        let (status, members, health) = tokio::join!(
             tokio::time::timeout(CALL_TIMEOUT, maintenance.status(StatusRequest {})),
             tokio::time::timeout(
                 CALL_TIMEOUT,
                 cluster.member_list(MemberListRequest { linearizable: false })
             ),
-            tokio::time::timeout(CALL_TIMEOUT, fetch_metrics(channel)),
+            fetch_health(channel),
         );
 
         let Ok(status_result) = status else { return Err(no_response()) };
@@ -101,7 +100,7 @@ impl Report {
             address: address.to_owned(),
             waiting,
             status: status.into_inner(),
-            metrics: metrics.unwrap_or_else(|_| Err("the request timed out".to_owned())),
+            health,
             members: member_list.map(|list| list.into_inner().members).unwrap_or_default(),
         })
     }
@@ -114,19 +113,17 @@ impl Report {
 
     /// Returns whether the member knows no leader, or cannot reach the one that it knows.
     pub fn is_cut_off(&self) -> bool {
-        self.status.leader == 0 || self.metric("tenure_leader_unreachable") > Some(0.0)
+        self.status.leader == 0 || self.health().is_some_and(|health| health.leader_unreachable)
     }
 
-    /// Returns the greatest value of a metric.
-    pub fn metric(&self, name: &str) -> Option<f64> {
-        self.metrics.as_ref().ok()?.value(name)
+    pub fn health(&self) -> Option<&MemberStatus> {
+        self.health.as_ref().ok()
     }
 
     /// Returns whether the member reports a missing connection to `other`.
     pub fn lacks_connection(&self, other: &Report) -> bool {
-        let id = format!("{:x}", other.member_id());
-        let mut links = self.metrics.iter().flat_map(|all| all.by_label("tenure_peer_connected", "Remote"));
-        links.any(|link| link == (id.as_str(), 0.0))
+        let mut members = self.health.iter().flat_map(|health| &health.members);
+        members.any(|member| member.id == other.member_id() && !member.connected)
     }
 
     pub fn cluster_id(&self) -> u64 {
@@ -157,26 +154,25 @@ impl Report {
                 ..Default::default()
             },
             waiting: None,
-            metrics: Err("not read".to_owned()),
+            health: Err("not read".to_owned()),
             members: listed.iter().map(|&id| etcdserverpb::Member { id, ..Default::default() }).collect(),
         }
     }
 }
 
-/// Reads a member's `/metrics` page over its gRPC connection.
-pub async fn fetch_metrics(mut channel: Channel) -> Result<Metrics, String> {
-    let request = Request::get("/metrics").body(Body::empty()).map_err(|error| error.to_string())?;
-    poll_fn(|context| channel.poll_ready(context)).await.map_err(|error| error.to_string())?;
-    let response = channel.call(request).await.map_err(|error| error.to_string())?;
-    if !response.status().is_success() {
-        return Err(format!("HTTP status {}", response.status()));
-    }
+/// Reads a member's typed status, which needs no login.
+pub async fn fetch_health(channel: Channel) -> Result<MemberStatus, String> {
+    let fetch = async {
+        let mut problems = ProblemsClient::new(channel.clone());
+        match tokio::time::timeout(EARLIER_AFTER, problems.status(MemberStatusRequest {})).await {
+            Ok(Ok(response)) => Ok(response.into_inner()),
+            _ => earlier::fetch_status(channel).await,
+        }
+    };
+    tokio::time::timeout(CALL_TIMEOUT, fetch).await.map_err(|_| "the request timed out")?
+}
 
-    let page = Limited::new(response.into_body(), PAGE_BYTES_MAX).collect().await;
-    let page = page.map_err(|error| error.to_string())?.to_bytes();
-    let metrics = Metrics::parse(&String::from_utf8_lossy(&page));
-    match metrics.value("tenure_build_info") {
-        Some(_) => Ok(metrics),
-        None => Err("the response has no Tenure metrics".to_owned()),
-    }
+/// Connects to `address` and reads the typed status there.
+pub async fn health_at(endpoints: &Endpoints, address: &str) -> Option<MemberStatus> {
+    fetch_health(endpoints.open_channel(address).await.ok()?).await.ok()
 }

@@ -73,12 +73,13 @@ fn duplicate_members(reports: &[&Report]) -> Vec<Split> {
         members.entry(report.member_id()).or_default().push(report);
     }
 
-    members.retain(|_, reports| {
-        // One process has one start time, and counts each request for its metrics.
-        let scrapes: Vec<(u64, u64)> = reports.iter().filter_map(|report| scrape_identity(report)).collect();
-        let start_times: BTreeSet<u64> = scrapes.iter().map(|(start_ms, _)| *start_ms).collect();
-        let numbers: BTreeSet<u64> = scrapes.iter().map(|(_, number)| *number).collect();
-        start_times.len() > 1 || numbers.len() < scrapes.len()
+    members.retain(|id, reports| {
+        // One process has one start time, and numbers its statuses. A load balancer may have sent the
+        // request for the status to another member.
+        let own = reports.iter().filter_map(|report| report.health().filter(|health| health.member == *id));
+        let start_times: BTreeSet<u64> = own.clone().map(|health| health.started_unix_ms).collect();
+        let numbers: BTreeSet<u64> = own.clone().map(|health| health.response_number).collect();
+        start_times.len() > 1 || numbers.len() < own.count()
     });
 
     let splits = members.iter().map(|(id, reports)| Split {
@@ -86,17 +87,6 @@ fn duplicate_members(reports: &[&Report]) -> Vec<Split> {
         problem: format!("different processes respond as member {id:x} at {}", addresses(reports)),
     });
     splits.collect()
-}
-
-/// Returns the start time of a member's process in milliseconds, and the number of the request for
-/// its metrics. Returns `None` without metrics, or if a load balancer sent that request elsewhere.
-fn scrape_identity(report: &Report) -> Option<(u64, u64)> {
-    let metrics = report.metrics.as_ref().ok()?;
-    let (server_id, _) = metrics.by_label("etcd_server_id", "server_id").next()?;
-    let start_s = metrics.value("process_start_time_seconds")?;
-    let number = metrics.value("promhttp_metric_handler_requests_total")?;
-
-    (server_id == format!("{:x}", report.member_id())).then_some(((start_s * 1e3) as u64, number as u64))
 }
 
 /// Reports members that follow different leaders. The leaders themselves need not have responded.
@@ -164,7 +154,8 @@ fn join(groups: impl Iterator<Item = String>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::metrics::Metrics;
+    use tenure_proto::tenure::v1::MemberStatus;
+
     use super::*;
 
     fn codes(reports: &[Report]) -> Vec<&'static str> {
@@ -220,18 +211,15 @@ mod tests {
 
     #[test]
     fn member_may_have_two_addresses_but_not_two_processes() {
-        let scraped = |server_id: u64, start_s: f64, number: u64| {
-            let page = format!(
-                "etcd_server_id{{server_id=\"{server_id:x}\"}} 1\nprocess_start_time_seconds {start_s}\n\
-                 promhttp_metric_handler_requests_total{{code=\"200\"}} {number}"
-            );
-            Report { metrics: Ok(Metrics::parse(&page)), ..Report::example(1, 1, &[1]) }
+        let responding = |member: u64, started_unix_ms: u64, response_number: u64| {
+            let health = MemberStatus { member, started_unix_ms, response_number, ..Default::default() };
+            Report { health: Ok(health), ..Report::example(1, 1, &[1]) }
         };
-        let beside_first = |second: Report| codes(&[scraped(1, 10.0, 1), second]);
+        let beside_first = |second: Report| codes(&[responding(1, 10_000, 1), second]);
 
-        assert!(beside_first(scraped(1, 10.0, 2)).is_empty());
-        assert!(beside_first(scraped(2, 20.0, 1)).is_empty());
-        assert_eq!(beside_first(scraped(1, 10.5, 2)), ["duplicate-member"]);
-        assert_eq!(beside_first(scraped(1, 10.0, 1)), ["duplicate-member"]);
+        assert!(beside_first(responding(1, 10_000, 2)).is_empty());
+        assert!(beside_first(responding(2, 20_000, 1)).is_empty());
+        assert_eq!(beside_first(responding(1, 10_500, 2)), ["duplicate-member"]);
+        assert_eq!(beside_first(responding(1, 10_000, 1)), ["duplicate-member"]);
     }
 }

@@ -10,13 +10,11 @@ use super::overview::Cluster;
 use crate::duration::{format_duration, now_unix_ms};
 use crate::output::format_bytes;
 
-const ORIGIN: &str = "tenure_cluster_origin_timestamp_seconds";
-
 /// The facts about one cluster. Each is `None` if no member reports it.
 pub struct Summary<'a> {
     cluster: &'a Cluster,
     origin: Option<&'a str>,
-    source: Option<&'a str>,
+    source: Option<String>,
     began_unix_s: Option<u64>,
     keys: Option<u64>,
     revision: Option<i64>,
@@ -24,23 +22,18 @@ pub struct Summary<'a> {
 
 impl<'a> Summary<'a> {
     pub fn new(cluster: &'a Cluster) -> Summary<'a> {
-        // A member that joined with version 0.3.0 knows of no recovery, and reports the time 0.
-        let origins =
-            cluster.metrics().filter_map(|(_, metrics)| Some((metrics.value(ORIGIN)? as u64, metrics)));
-        let origin = origins.max_by_key(|(unix_s, _)| *unix_s);
-        let label = |name| Some(origin?.1.by_label(ORIGIN, name).next()?.0).filter(|value| !value.is_empty());
-
+        // A data directory that joined under version 0.3.0 records no recovery, and so gives the time 0.
+        let origins = cluster.reports().filter_map(|(_, report)| report.health()?.origin.as_ref());
+        let origin = origins.max_by_key(|origin| origin.unix_s);
         let newest =
             cluster.reports().map(|(_, report)| report).max_by_key(|report| report.status.raft_applied_index);
-        let keys =
-            newest.and_then(|report| report.metrics.as_ref().ok()?.value("etcd_debugging_mvcc_keys_total"));
 
         Summary {
             cluster,
-            origin: label("origin"),
-            source: label("source"),
-            began_unix_s: origin.map(|(unix_s, _)| unix_s).filter(|unix_s| *unix_s > 0),
-            keys: keys.map(|keys| keys as u64),
+            origin: origin.map(|origin| origin.kind.as_str()),
+            source: origin.filter(|origin| origin.source != 0).map(|origin| format!("{:x}", origin.source)),
+            began_unix_s: origin.map(|origin| origin.unix_s).filter(|unix_s| *unix_s > 0),
+            keys: newest.and_then(|report| Some(report.health()?.keys)),
             revision: newest.and_then(|report| Some(report.status.header.as_ref()?.revision)),
         }
     }
@@ -68,7 +61,7 @@ impl fmt::Display for Summary<'_> {
         };
         write!(f, "cluster {:x}: {origin}", self.cluster.cluster_id)?;
 
-        if let Some(source) = self.source {
+        if let Some(source) = &self.source {
             write!(f, " from cluster {source}")?;
         }
         if let Some(unix_s) = self.began_unix_s {
@@ -84,10 +77,9 @@ impl fmt::Display for Summary<'_> {
 
 /// Describes the disk use of the member whose files are largest.
 pub fn describe_disk_use(cluster: &Cluster) -> Option<String> {
-    let sizes = cluster.reports().filter_map(|(_, report)| {
-        let files = report.metric("tenure_store_disk_bytes")? + report.metric("tenure_log_disk_bytes")?;
-        Some((files as u64, report.status.db_size.unsigned_abs()))
-    });
+    let sizes = cluster
+        .reports()
+        .filter_map(|(_, report)| Some((report.health()?.file_bytes, report.status.db_size.unsigned_abs())));
     let (files, data) = sizes.max()?;
     Some(format!("disk use per member: up to {} for {} of data", format_bytes(files), format_bytes(data)))
 }

@@ -1,6 +1,6 @@
 //! Formats findings for a reader: causes before their effects, and one paragraph for each code.
 
-use tenure_problems::{Severity, shell_word};
+use tenure_problems::Severity;
 
 use super::checks::{Finding, is_of_cluster};
 use crate::duration::format_age;
@@ -64,15 +64,16 @@ fn paragraph(findings: Vec<&Finding>) -> String {
     for alike in group(findings, general_remedy) {
         let first = alike[0];
         let is_literal = alike.iter().all(|finding| finding.remedy == first.remedy);
-        let remedy = if is_literal { first.remedy.clone() } else { general_remedy(first) };
+        let remedy = if is_literal { &first.remedy } else { general_remedy(first) };
 
-        let mut statements = group(alike, |one| (one.severity, one.predicate().unwrap_or(&one.problem)));
+        let mut statements =
+            group(alike, |one| (one.severity, one.predicate.as_ref().unwrap_or(&one.problem)));
         let is_long = !is_of_cluster(&first.kind) && statements.len() > STATEMENTS_MAX + 1;
         let rest = if is_long { statements.split_off(STATEMENTS_MAX).concat() } else { Vec::new() };
 
-        lines.extend(statements.iter().map(|same| line(same, same[0].predicate())));
+        lines.extend(statements.iter().map(|same| line(same, same[0].predicate.as_deref())));
         lines.extend(is_long.then(|| line(&rest, Some("has it too; `-o json` has the details"))));
-        lines.push(format!("  remedy: {}", escape(&remedy)));
+        lines.push(format!("  remedy: {}", escape(remedy)));
     }
     lines.join("\n")
 }
@@ -95,16 +96,8 @@ fn line(findings: &[&Finding], predicate: Option<&str>) -> String {
     escape(&format!("{} [{code}]: {statement}{age}", severity.as_str()))
 }
 
-/// Returns the remedy with `NAME` for the subject in each of its commands.
-fn general_remedy(finding: &Finding) -> String {
-    let argument = format!(" {} ", shell_word(&finding.name));
-    let parts = finding.remedy.split('`').map(|part| match format!("{part} ").rsplit_once(&argument) {
-        Some((before, after)) if part.starts_with("tenure ") => {
-            format!("{before} NAME {after}").trim_end().to_owned()
-        }
-        _ => part.to_owned(),
-    });
-    parts.collect::<Vec<_>>().join("`")
+fn general_remedy(finding: &Finding) -> &str {
+    finding.general_remedy.as_ref().unwrap_or(&finding.remedy)
 }
 
 /// Collects the items with equal keys, in the order of their first appearance.

@@ -3,7 +3,7 @@
 use tenure_problems::members::STALL_S;
 use tenure_proto::etcdserverpb::AlarmType;
 
-use super::overview::{Cluster, Overview};
+use super::overview::{Cluster, Overview, State};
 
 /// Returns whether the cluster serves, or `None` if the endpoints lead to more than one, or to too
 /// few of its members.
@@ -34,9 +34,9 @@ fn state(cluster: &Cluster) -> String {
         return format!("does not serve: {reason}");
     }
 
-    let (stalled, responsive): (Vec<_>, Vec<_>) = cluster
-        .working_voters()
-        .partition(|report| report.metric("tenure_disk_write_wait_seconds") >= Some(STALL_S));
+    let (stalled, responsive): (Vec<_>, Vec<_>) = cluster.working_voters().partition(|report| {
+        report.health().is_some_and(|health| health.disk_wait_ms as f64 / 1e3 >= STALL_S)
+    });
     let working = responsive.len();
     let limit = if cluster.has_alarm(AlarmType::Nospace) {
         ", but refuses writes that add data"
@@ -65,25 +65,27 @@ fn state(cluster: &Cluster) -> String {
 
 /// Returns the reason why a cluster does not serve.
 pub fn outage(cluster: &Cluster) -> Option<String> {
-    if cluster.is_confirmed {
-        return cluster.has_alarm(AlarmType::Corrupt).then(|| "the alarm CORRUPT is active".to_owned());
-    }
-
     let responding = cluster.responding_voters();
     let voters = cluster.voters();
-    Some(match cluster.headcount {
-        _ if cluster.is_replaced => "a recovery has replaced it".to_owned(),
-        _ if cluster.has_leader => "it has a leader, but no member has confirmed a read".to_owned(),
-        _ if cluster.is_starting => "no member serves clients yet".to_owned(),
-        Some(count) => {
+    Some(match (cluster.state, cluster.headcount) {
+        (State::Confirmed, _) if cluster.has_alarm(AlarmType::Corrupt) => {
+            "the alarm CORRUPT is active".to_owned()
+        }
+        (State::Confirmed, _) => return None,
+        (State::Unconfirmed, _) => "it has a leader, but no member has confirmed a read".to_owned(),
+        (State::Replaced, _) => "a recovery has replaced it".to_owned(),
+        (State::Starting, _) => "no member serves clients yet".to_owned(),
+        (State::Leaderless, Some(count)) => {
             format!(
                 "{} of {} members respond at the endpoints, but have no leader",
                 count.responding, count.known
             )
         }
-        None if responding >= cluster.quorum() => {
+        (State::Leaderless, None) if responding >= cluster.quorum() => {
             format!("{responding} of {voters} voters run, but have no leader")
         }
-        None => format!("{responding} of {voters} voters respond, but a quorum needs {}", cluster.quorum()),
+        (State::Leaderless, None) => {
+            format!("{responding} of {voters} voters respond, but a quorum needs {}", cluster.quorum())
+        }
     })
 }
