@@ -21,7 +21,7 @@ use crate::report::{print_stderr, summary};
 use crate::sides::SideFlags;
 use crate::stop::Stop;
 
-const READY_TIMEOUT: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_mins(1);
 
 #[derive(Args)]
 pub(crate) struct Bystander {

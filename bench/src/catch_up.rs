@@ -25,7 +25,7 @@ const MAX_LAG: Duration = Duration::from_millis(250);
 /// Minimum time over which a rate is measured.
 const MIN_RATE_WINDOW: Duration = Duration::from_secs(1);
 /// Time limit for the writes while the follower is stopped.
-const OUTAGE_TIMEOUT: Duration = Duration::from_secs(1800);
+const OUTAGE_TIMEOUT: Duration = Duration::from_mins(30);
 
 pub(crate) struct CatchUp {
     /// Number of puts while the follower is stopped.

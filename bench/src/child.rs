@@ -21,7 +21,7 @@ use crate::failure::Failure;
 static RUNNING: Mutex<Vec<u32>> = Mutex::new(Vec::new());
 
 /// Time that a server has to end after a signal before it is killed.
-const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_mins(1);
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-const DURATION_MAX: Duration = Duration::from_secs(24 * 3600);
+const DURATION_MAX: Duration = Duration::from_hours(24);
 
 /// Parses a duration such as `500ms`, `5s` or `1h30m`. The maximum is 24 hours.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {

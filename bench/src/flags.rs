@@ -19,7 +19,7 @@ use crate::workload::Workload;
 
 /// Default measured time without `--total`, and the time limit with `--total`.
 const DURATION_DEFAULT: Duration = Duration::from_secs(10);
-const DURATION_WITH_TOTAL: Duration = Duration::from_secs(600);
+const DURATION_WITH_TOTAL: Duration = Duration::from_mins(10);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -151,6 +151,7 @@ fn parse_rate(text: &str) -> Result<f64, String> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+
     use super::*;
     use clap::FromArgMatches;
 

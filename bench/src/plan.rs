@@ -26,7 +26,7 @@ const FIXED_CLIENTS: usize = 64;
 /// Number of callers that write during the `watch` workload.
 const PUTTERS: usize = 4;
 /// Time limit for a server to become ready, and for a member to catch up.
-const READY_TIMEOUT: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The workloads of a comparison, their duration and the number of members.
 #[derive(Args)]

@@ -16,7 +16,7 @@ use crate::run::{Caller, Limit, Measured, Run};
 use crate::stop::Stop;
 
 /// Time limit for preparations, such as filling keys and granting leases.
-const SETUP_TIMEOUT: Duration = Duration::from_secs(900);
+const SETUP_TIMEOUT: Duration = Duration::from_mins(15);
 
 /// Number of callers for preparations, enough to keep any server busy.
 const SETUP_CALLERS: usize = 64;

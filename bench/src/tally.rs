@@ -101,7 +101,7 @@ mod tests {
     #[test]
     fn latencies_above_the_maximum_are_clamped() {
         let mut counts = Counts::default();
-        counts.record("put", Duration::from_secs(86_400));
+        counts.record("put", Duration::from_hours(24));
         assert_eq!(count(&counts, "put"), 1);
         assert!(counts.all().max() >= LATENCY_US_MAX);
     }

@@ -130,8 +130,6 @@ fn malformed(part: &str, reason: &'static str) -> Malformed {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     #[test]

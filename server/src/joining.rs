@@ -377,6 +377,8 @@ fn comma_separated(urls: impl Iterator<Item = String>) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn urls(text: &str) -> Vec<Url> {
@@ -435,7 +437,7 @@ mod tests {
         }
 
         let refused = assigned_identity(&flags("b", "another"), std::slice::from_ref(&cluster));
-        assert!(matches!(refused, Err(Error::AnotherToken { .. })), "{refused:?}");
+        assert_matches!(refused, Err(Error::AnotherToken { .. }));
         let wiped = assigned_identity(&flags("c", "t"), std::slice::from_ref(&cluster));
         assert_eq!(wiped, Err(Error::AlreadyBootstrapped(MemberId(3))));
     }
@@ -491,7 +493,7 @@ mod tests {
         assert!(refused.to_string().contains("none has the peer URLs http://c:3"), "{refused}");
 
         let refused = assigned_identity(&flags("b", "t"), &[description(5, Vec::new())]);
-        assert!(matches!(refused, Err(Error::NoResponse { .. })), "{refused:?}");
+        assert_matches!(refused, Err(Error::NoResponse { .. }));
     }
 
     #[test]

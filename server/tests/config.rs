@@ -81,15 +81,15 @@ fn defaults_match_etcd() {
     assert_eq!((config.limits.txn_ops_max, config.limits.request_bytes_max), (128, 1_572_864));
     assert_eq!(config.limits.concurrent_streams_max, u32::MAX);
     assert_eq!(config.keepalive.min_time, Duration::from_secs(5));
-    assert_eq!(config.keepalive.interval, Some(Duration::from_secs(7200)));
+    assert_eq!(config.keepalive.interval, Some(Duration::from_hours(2)));
     assert_eq!(config.keepalive.timeout, Some(Duration::from_secs(20)));
 
     assert_eq!(config.compaction.auto, AutoCompaction::Off);
     assert_eq!((config.compaction.batch_limit, config.compaction.sleep_interval.as_millis()), (1000, 10));
-    let tokens = TokenKind::Simple { lifetime: Duration::from_secs(86_400) };
+    let tokens = TokenKind::Simple { lifetime: Duration::from_hours(24) };
     assert_eq!((config.auth.bcrypt_cost, config.auth.tokens), (10, tokens));
 
-    assert_eq!(config.watch_progress_notify_interval, Duration::from_secs(600));
+    assert_eq!(config.watch_progress_notify_interval, Duration::from_mins(10));
     assert_eq!(config.warning_apply_duration, Duration::from_millis(100));
     assert_eq!(config.warning_unary_request_duration, Duration::from_millis(300));
     assert_eq!((config.value_cache_bytes, config.runtime_threads), (128 << 20, None));
@@ -185,7 +185,7 @@ fn compaction_retention_depends_on_the_mode() {
     let cases = [
         ("--auto-compaction-retention 5", hours(5)),
         ("--auto-compaction-retention 24h", hours(24)),
-        ("--auto-compaction-retention 30m", AutoCompaction::Periodic(Duration::from_secs(1800))),
+        ("--auto-compaction-retention 30m", AutoCompaction::Periodic(Duration::from_mins(30))),
         ("--auto-compaction-retention 0s", AutoCompaction::Off),
         ("--auto-compaction-mode revision --auto-compaction-retention 1000", AutoCompaction::Revision(1000)),
         ("--auto-compaction-mode revision", AutoCompaction::Off),

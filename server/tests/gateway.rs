@@ -18,6 +18,7 @@ mod transcript;
 mod users;
 mod v2;
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -272,7 +273,7 @@ async fn websockets_carry_streams_and_unary_calls() {
     put.send(Message::text(r#"{"key":"Yg==","value":"Yw=="}"#)).await.unwrap();
     let response = next(&mut put).await;
     assert!(response.contains(r#""revision""#), "{response}");
-    assert!(matches!(put.next().await, Some(Ok(Message::Close(_))) | None));
+    assert_matches!(put.next().await, Some(Ok(Message::Close(_))) | None);
     assert!(next(&mut watch).await.contains(r#""events""#));
     watch.close(None).await.unwrap();
 

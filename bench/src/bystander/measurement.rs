@@ -25,7 +25,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 /// Interval between the bystander's renewals, and between its puts.
 const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 /// Time limit for loading the data, and for the job.
-const TIME_LIMIT: Duration = Duration::from_secs(600);
+const TIME_LIMIT: Duration = Duration::from_mins(10);
 
 #[derive(Args)]
 pub(super) struct Settings {

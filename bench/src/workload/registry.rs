@@ -57,7 +57,7 @@ impl Registry {
         // long ago.
         let one_round = Limit {
             total: Some(messages.len() as u64),
-            duration: Duration::from_secs(600),
+            duration: Duration::from_mins(10),
             warmup: Duration::ZERO,
             rate: None,
         };

@@ -31,7 +31,7 @@ use crate::session::Session;
 /// Size of the timestamp at the start of each value: the time at which the put was due.
 const STAMP_BYTES: usize = 8;
 /// Time limit for creating the watchers.
-const CREATE_TIMEOUT: Duration = Duration::from_secs(60);
+const CREATE_TIMEOUT: Duration = Duration::from_mins(1);
 const DRAIN_POLL: Duration = Duration::from_millis(5);
 
 #[derive(Args, Clone, Debug)]

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use tenure_harness::Server;
 
 /// Time limit for every wait. Generous, as the machine may be busy with other work.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 /// Number of consecutive lines without a text after which [`Example::wait_until_absent`] returns.
 const ABSENCE_LINES: usize = 30;
 const LINES_MAX: usize = 10_000;

@@ -18,7 +18,7 @@ pub const LOOKUP_WAIT: Duration = Duration::from_millis(100);
 /// Number of names at which a [`Resolver`] forgets the idle ones, or all if half of them remain.
 const NAMES_MAX: usize = 40_000;
 /// Time without a lookup after which a name is idle.
-const IDLE: Duration = Duration::from_secs(60);
+const IDLE: Duration = Duration::from_mins(1);
 
 /// A lookup in progress.
 pub type Lookup<T> = BoxFuture<'static, io::Result<Vec<T>>>;

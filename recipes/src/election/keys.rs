@@ -200,8 +200,6 @@ fn format_epoch(epoch: Epoch) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     #[test]

@@ -190,8 +190,6 @@ fn parse_owner(session: &str, id: &str) -> Option<Owner> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     #[test]

@@ -188,8 +188,6 @@ pub fn parse(key: &[u8]) -> Option<ParsedKey> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     #[test]

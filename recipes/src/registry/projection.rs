@@ -246,8 +246,6 @@ fn invalid(text: impl std::convert::Into<String>) -> Refusal {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use tenure_proto::tenure::v1::{Health, Registration};
 
     use super::*;

@@ -522,7 +522,7 @@ fn parse_member(line: &str) -> Option<(u64, Vec<String>)> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
+    use std::assert_matches;
 
     use tenure_disk::Files;
 
@@ -553,10 +553,10 @@ mod tests {
             let reopened = DataDir::open(&Files, &path).unwrap();
             assert_eq!(reopened.identity(), Some(&identity(origin)));
             assert!(reopened.check_token(&identity(origin), "etcd-cluster").is_ok());
-            assert!(matches!(
+            assert_matches!(
                 reopened.check_token(&identity(origin), "another"),
                 Err(Error::AnotherCluster { .. })
-            ));
+            );
         }
     }
 
@@ -618,7 +618,7 @@ mod tests {
             let text = String::from_utf8_lossy(&bytes);
             match parse_identity(path, &text) {
                 Ok(parsed) => assert_eq!(parsed, identity(Origin::Joined), "{text}"),
-                Err(error) => assert!(matches!(error, Error::Damaged(_)), "{text}: {error}"),
+                Err(error) => assert_matches!(error, Error::Damaged(_), "{text}: {error}"),
             }
         }
         assert!(parse_identity(path, &valid.replace("joined", "guessed")).is_err());

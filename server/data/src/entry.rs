@@ -173,6 +173,8 @@ impl fmt::Display for Proposal {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use tenure_proto::etcdserverpb::PutRequest;
     use tenure_proto::internal::command::Operation;
 
@@ -201,7 +203,7 @@ mod tests {
         );
         assert!(Proposal::is_command(&bytes));
         let (command, decoded_id) = Proposal(bytes.into()).command(1).expect("the proposal decodes");
-        assert!(matches!(command.operation, Some(Operation::Put(put)) if put.value == "value"));
+        assert_matches!(command.operation, Some(Operation::Put(put)) if put.value == "value");
         assert_eq!(decoded_id, Some(id));
     }
 

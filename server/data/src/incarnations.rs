@@ -84,8 +84,6 @@ pub fn save(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use tenure_disk::Files;
 
     use super::*;

@@ -121,8 +121,6 @@ fn fatal(error: impl fmt::Display) -> Fatal {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use std::path::Path;
     use std::sync::Arc;
 

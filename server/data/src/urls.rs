@@ -234,8 +234,6 @@ fn split_host_port(address: &str) -> Option<(&str, u16)> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     #[test]

@@ -8,6 +8,7 @@ mod transport {
     pub mod authority;
 }
 
+use std::assert_matches;
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
@@ -57,7 +58,7 @@ fn repair(bytes: &[u8], piece_bytes: usize) -> Vec<u8> {
         let mut buffer = [0; 4096];
         let mut buffer = ReadBuf::new(&mut buffer);
         let result = Pin::new(&mut connection).poll_read(&mut context, &mut buffer);
-        assert!(matches!(result, Poll::Ready(Ok(()))));
+        assert_matches!(result, Poll::Ready(Ok(())));
         if buffer.filled().is_empty() {
             return output;
         }

@@ -46,7 +46,7 @@ const SEED: &str = r#"{"alg":"HS256","typ":"JWT"}
 static JWT: LazyLock<Jwt> = LazyLock::new(|| {
     let path = scratch_dir().join("secret");
     std::fs::write(&path, SECRET).unwrap();
-    let lifetime = Duration::from_secs(60);
+    let lifetime = Duration::from_mins(1);
     let method = "HS256".to_owned();
     Jwt::new(&config::JwtSettings { method, private_key: Some(path), public_key: None, lifetime }).unwrap()
 });

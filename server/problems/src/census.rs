@@ -235,8 +235,6 @@ impl KeyEvent {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use tenure_recipes::{ROOT, SessionId};
 
     use super::*;

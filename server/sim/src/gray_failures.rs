@@ -6,6 +6,7 @@ mod new_connections;
 mod slow_apply;
 mod slow_syncs;
 
+use std::assert_matches;
 use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
@@ -82,7 +83,7 @@ impl Cluster {
     #[track_caller]
     fn write(&mut self, member: usize, within_ms: u64) {
         let reply = self.request(member, put(), within_ms);
-        assert!(matches!(reply, Outcome::Done(_, Response::Put)), "{reply:?}");
+        assert_matches!(reply, Outcome::Done(_, Response::Put));
     }
 
     fn grant(&mut self, member: usize) -> i64 {
@@ -98,7 +99,7 @@ impl Cluster {
     fn keep_alive(&mut self, member: usize, lease: i64, seconds: u64) {
         for _ in 0..seconds {
             let reply = self.request(member, Request::Renew { lease }, 100);
-            assert!(matches!(reply, Outcome::Done(_, Response::Renewed { ttl_s: 5 })), "{reply:?}");
+            assert_matches!(reply, Outcome::Done(_, Response::Renewed { ttl_s: 5 }));
             self.advance(1_000);
         }
     }
@@ -149,7 +150,7 @@ fn membership_change_waits_for_an_uncommitted_one() {
 
         [one, other].iter().for_each(|follower| cluster.members[*follower].set_disk_latency(DISK_MS));
         cluster.advance(500);
-        assert!(matches!(response.try_recv(), Ok(Ok(MEMBERS))));
+        assert_matches!(response.try_recv(), Ok(Ok(MEMBERS)));
     });
 }
 
@@ -203,7 +204,7 @@ fn leader_with_a_hung_store_hands_over() {
 fn follower_with_hung_log_reports_it_and_fails_requests() {
     simulate(|cluster, [leader, follower, _]| {
         cluster.members[follower].set_disk_latency(HUNG);
-        assert!(matches!(cluster.request(follower, put(), 8_000), Outcome::Unknown(_)));
+        assert_matches!(cluster.request(follower, put(), 8_000), Outcome::Unknown(_));
         assert_eq!(cluster.consensus(follower).health().borrow().hung_disk, Some(Disk::Log));
         assert!(cluster.consensus(follower).leadership().borrow().long_lost);
         assert_eq!(cluster.impairment(leader), None);

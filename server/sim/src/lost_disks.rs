@@ -1,6 +1,7 @@
 //! Wipes disks and puts them back from earlier copies, a majority of them or all. Fencing tokens
 //! must keep rising, and empty members must not serve while a listed member has data.
 
+use std::assert_matches;
 use std::sync::mpsc;
 use std::thread;
 
@@ -218,7 +219,7 @@ fn first_grant_does_not_wait_for_a_silent_member() {
     };
 
     let took_ms = thread::spawn(run).join().expect("the simulation must not panic");
-    assert!(matches!(took_ms, Ok(..300)), "{took_ms:?}");
+    assert_matches!(took_ms, Ok(..300));
 }
 
 #[test]

@@ -181,8 +181,6 @@ fn with_reason(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use tenure_recipes::Outage;
 
     use super::*;

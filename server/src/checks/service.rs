@@ -140,8 +140,6 @@ impl HealthChecks for Service {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use tenure_proto::tenure::v1::HealthCheck;
     use tenure_proto::tenure::v1::health_check::Question;
 

@@ -108,7 +108,7 @@ impl Config {
 }
 
 /// etcd's lifetime of a JSON Web Token.
-const JWT_LIFETIME: Duration = Duration::from_secs(300);
+const JWT_LIFETIME: Duration = Duration::from_mins(5);
 
 /// Parses the options of JSON Web Tokens, `NAME=VALUE` separated by commas.
 fn parse_jwt_options(options: &str) -> Result<JwtSettings, String> {

@@ -20,7 +20,7 @@ use super::{
 use crate::process::logging::{self, Output};
 
 const SNAPSHOT_COUNT_DEFAULT: u64 = 100_000;
-const WATCH_PROGRESS_DEFAULT: Duration = Duration::from_secs(600);
+const WATCH_PROGRESS_DEFAULT: Duration = Duration::from_mins(10);
 const LOG_SEGMENT_BYTES_MAX: u64 = 1 << 30;
 
 /// Returns the configuration that the flags describe, or all errors. Adds a warning for each

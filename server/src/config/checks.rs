@@ -59,8 +59,6 @@ pub(super) fn parse_networks(text: &str) -> Result<CheckNetworks, String> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     fn include(networks: &CheckNetworks, address: &str) -> bool {

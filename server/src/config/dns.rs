@@ -117,8 +117,6 @@ pub(super) fn parse_names(text: &str) -> Result<Names, String> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     #[test]

@@ -74,8 +74,6 @@ pub(super) fn split(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     fn read(line: &str) -> Result<Vec<Pair>, SyntaxError> {

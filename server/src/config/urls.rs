@@ -111,8 +111,6 @@ fn parse_list<U: Ord, E: fmt::Display>(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     #[test]

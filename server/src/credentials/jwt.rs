@@ -215,7 +215,7 @@ mod tests {
     fn jwt(method: &str, private_key: Option<&Path>, public_key: Option<&Path>) -> Result<Jwt, String> {
         let private_key = private_key.map(PathBuf::from);
         let public_key = public_key.map(PathBuf::from);
-        let lifetime = Duration::from_secs(60);
+        let lifetime = Duration::from_mins(1);
         Jwt::new(&JwtSettings { method: method.to_owned(), private_key, public_key, lifetime })
     }
 

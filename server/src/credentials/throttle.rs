@@ -20,8 +20,8 @@ use super::PasswordError;
 /// Number of entries in each table. Beyond it, the least recently used one is dropped.
 const ENTRIES_MAX: u64 = 10_000;
 /// Idle time after which counts start anew, and after which everything else is forgotten.
-const COUNT_IDLE: Duration = Duration::from_secs(60);
-const ENTRY_IDLE: Duration = Duration::from_secs(7 * 86_400);
+const COUNT_IDLE: Duration = Duration::from_mins(1);
+const ENTRY_IDLE: Duration = Duration::from_hours(7 * 24);
 /// Number of guesses that cause no delay. The delay doubles with each further one.
 const FREE_ATTEMPTS: u32 = 5;
 const INITIAL_DELAY: Duration = Duration::from_millis(50);

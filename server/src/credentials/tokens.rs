@@ -252,7 +252,7 @@ mod tests {
     use super::*;
     use crate::runtime::clock::ManualClock;
 
-    const HOUR: Duration = Duration::from_secs(3600);
+    const HOUR: Duration = Duration::from_hours(1);
 
     fn token() -> Token {
         Token { author: Author { user: "ann".to_owned(), auth_revision: 7 }, index: 812 }

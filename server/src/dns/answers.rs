@@ -194,8 +194,6 @@ fn to_name<'a>(labels: impl Iterator<Item = &'a str>) -> Option<Name> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use simple_dns::{Packet, PacketFlag, TYPE};
 
     use super::*;

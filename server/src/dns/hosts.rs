@@ -123,8 +123,6 @@ pub fn system_lookup(name: &str, family: Option<AddrFamily>) -> Option<Vec<IpAdd
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     const REMOTE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1));

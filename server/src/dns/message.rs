@@ -302,8 +302,6 @@ fn emit_record(
 
 #[cfg(test)]
 pub mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use proptest::prelude::*;
     use simple_dns::rdata::OPT;
     use simple_dns::{CLASS, Packet, QTYPE, Question, TYPE};

@@ -110,8 +110,6 @@ fn parse_address(digits: &str) -> Option<IpAddr> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     fn labels(name: &str) -> Vec<String> {

@@ -112,8 +112,6 @@ fn txt_strings(registration: &Registration) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use tenure_proto::tenure::v1::{Endpoint, Registration};
 
     use super::*;

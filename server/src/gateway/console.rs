@@ -307,8 +307,6 @@ fn decode_records(body: &[u8], routes: &Routes) -> Result<Value, String> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use std::fs;
     use std::path::Path;
 

@@ -75,8 +75,6 @@ pub fn stream_line(status: &Status) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use std::collections::HashMap;
 
     use tonic_types::ErrorDetails;

@@ -49,7 +49,7 @@ use crate::retry::{self, ErrorKind};
 
 pub const PATH: &str = "/v1/keys/";
 /// Maximum time that a request waits for a change. Proxies end longer ones.
-const WAIT_MAX: Duration = Duration::from_secs(600);
+const WAIT_MAX: Duration = Duration::from_mins(10);
 
 /// A value of `If-Match` or `If-None-Match`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -424,8 +424,6 @@ fn error_response(status: &Status) -> Response<Body> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     fn parse_request(method: &str, uri: &str, headers: &[(&str, &str)]) -> Result<KeyRequest, String> {
@@ -447,7 +445,7 @@ mod tests {
     #[test]
     fn invalid_parameters_and_etags_are_rejected() {
         let ttl = parse_request("PUT", "/v1/keys/a?ttl=1m", &[]).unwrap().ttl;
-        assert_eq!(ttl, Some(Duration::from_secs(60)));
+        assert_eq!(ttl, Some(Duration::from_mins(1)));
 
         for (method, uri) in [
             ("GET", "/v1/keys/a?ttl=1s"),

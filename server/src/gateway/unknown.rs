@@ -102,8 +102,6 @@ fn format_list(fields: &UnknownFields) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use prost_reflect::DescriptorPool;
 
     use super::*;

@@ -32,9 +32,9 @@ pub enum Retention {
 }
 
 /// Interval between compactions in revision mode, as in etcd.
-const REVISION_PERIOD: Duration = Duration::from_secs(300);
+const REVISION_PERIOD: Duration = Duration::from_mins(5);
 /// Maximum interval between compactions in time mode.
-const TIME_PERIOD_MAX: Duration = Duration::from_secs(3_600);
+const TIME_PERIOD_MAX: Duration = Duration::from_hours(1);
 /// Revision samples per compaction interval in time mode.
 const SAMPLES: u32 = 10;
 

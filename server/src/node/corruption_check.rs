@@ -48,7 +48,7 @@ const ROUNDS_PER_FULL_CHECK: u32 = 36;
 const ATTEMPTS_MAX: usize = 20;
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Maximum time that a member may take for a checksum of its whole history.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
+const RESPONSE_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Task that runs on every member, but works only on the leader.
 pub struct CorruptionCheck {

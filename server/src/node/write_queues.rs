@@ -245,6 +245,7 @@ impl Drop for Permit {
 
 #[cfg(test)]
 mod tests {
+
     use futures::future::join_all;
     use futures::{FutureExt, poll};
 

@@ -62,8 +62,6 @@ fn parse_socket_address(socket: &OsString) -> std::io::Result<SocketAddr> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     #[test]

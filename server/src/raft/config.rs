@@ -13,7 +13,7 @@ const PURGE_BATCH_SIZE: u64 = 1_024;
 const MESSAGE_ENTRIES_MAX: u64 = 4_096;
 /// Maximum time for installing a snapshot on a follower that has received all of it. openraft asks
 /// `network.rs` to give up after three quarters of this.
-const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_mins(10);
 /// Maximum number of commits that wait for apply. openraft sends no heartbeats while this queue is
 /// full, so it is far larger than the number of proposals that a leader admits.
 const UNAPPLIED_COMMITS_MAX: u64 = 1 << 20;

@@ -9,7 +9,7 @@ use super::traffic::Traffic;
 use crate::metrics::Stopwatch;
 use crate::process::open_files;
 
-const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+const WARNING_INTERVAL: Duration = Duration::from_mins(1);
 
 /// Decides which connections a listener keeps.
 pub struct ConnectionLimit {

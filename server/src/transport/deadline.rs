@@ -124,8 +124,6 @@ fn parse_timeout(headers: &HeaderMap) -> Option<Duration> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     #[test]
@@ -136,8 +134,8 @@ mod tests {
             parse_timeout(&headers)
         };
 
-        assert_eq!(timeout("3H"), Some(Duration::from_secs(10_800)));
-        assert_eq!(timeout("2M"), Some(Duration::from_secs(120)));
+        assert_eq!(timeout("3H"), Some(Duration::from_hours(3)));
+        assert_eq!(timeout("2M"), Some(Duration::from_mins(2)));
         assert_eq!(timeout("99999999S"), Some(Duration::from_secs(99_999_999)));
         assert_eq!(timeout("99999999H"), Some(Duration::from_secs(99_999_999 * 3_600)));
         assert_eq!(timeout("250m"), Some(Duration::from_millis(250)));

@@ -28,7 +28,7 @@ const SEND_BUFFER_BYTES: usize = 400 << 10;
 /// Maximum time that an HTTP/1 connection may be idle or take to send a request's headers. It is
 /// longer than clients and proxies keep idle connections (one hour is common), because a request
 /// fails if the connection is being closed when it arrives.
-const HTTP1_IDLE_MAX: Duration = Duration::from_secs(2 * 3600);
+const HTTP1_IDLE_MAX: Duration = Duration::from_hours(2);
 /// A duration that means "no limit".
 const UNBOUNDED: Duration = Duration::from_secs(u32::MAX as u64);
 

@@ -22,7 +22,7 @@ use tenure_tls::{Certificate, Revocations, TrustStore, Verifier};
 
 use Verdict::*;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 /// The start of an HTTP/2 connection, with an empty SETTINGS frame.
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 

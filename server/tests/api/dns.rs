@@ -4,6 +4,7 @@ mod ambiguity;
 mod patroni;
 mod protocol;
 
+use std::assert_matches;
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream, UdpSocket};
 use std::time::Duration;
@@ -160,7 +161,7 @@ fn services_resolve_under_consul_style_names() {
 
     let empty = resolve(dns_port, "web.service.tenure", TYPE::AAAA);
     assert_eq!((empty.rcode(), empty.answers.len()), (RCODE::NoError, 0));
-    assert!(matches!(empty.name_servers[0].rdata, RData::SOA(_)));
+    assert_matches!(empty.name_servers[0].rdata, RData::SOA(_));
     assert_eq!(resolve(dns_port, "example.com", TYPE::A).rcode(), RCODE::Refused);
     assert_eq!(resolve(dns_port, "nothing.service.tenure", TYPE::A).rcode(), RCODE::NameError);
 }

@@ -1,6 +1,7 @@
 //! Tests elections over gRPC on real servers: on one member, and on three members whose leader is
 //! killed.
 
+use std::assert_matches;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ use tonic::{Code, Status, Streaming};
 use tonic_types::StatusExt;
 
 /// Time limit for anything that a healthy cluster does within a few elections.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const NAME: &str = "db/main";
 const TTL_S: i64 = 10;
 
@@ -258,7 +259,7 @@ async fn campaign_proclaim_and_resign_reach_observers() {
     };
     assert_eq!((elected.epoch, elected.guard.unwrap().token), (1, elected.token));
     let mut second = members.elections(0).campaign(campaign("b", b)).await.unwrap().into_inner();
-    assert!(matches!(next_event(&mut second).await, Some(Campaign::Waiting(waiting)) if waiting.ahead == 0));
+    assert_matches!(next_event(&mut second).await, Some(Campaign::Waiting(waiting)) if waiting.ahead == 0);
 
     let request =
         ElectionProclaimRequest { name: NAME.into(), token: elected.token, seq: 1, value: "here".into() };
@@ -279,7 +280,7 @@ async fn campaign_proclaim_and_resign_reach_observers() {
     };
     assert_eq!((ended.reason(), ended.end()), (ended::Reason::TermEnded, End::Resigned));
     assert_eq!(next_event(&mut first).await, None);
-    assert!(matches!(next_event(&mut second).await, Some(Campaign::Elected(elected)) if elected.epoch == 2));
+    assert_matches!(next_event(&mut second).await, Some(Campaign::Elected(elected)) if elected.epoch == 2);
 
     members.revoke(b).await;
     let Some(Campaign::Ended(ended)) = next_event(&mut second).await else {
@@ -333,7 +334,7 @@ async fn withdraw_on_disconnect_resigns_when_stream_closes() {
 
     let request = CampaignRequest { withdraw_on_disconnect: true, ..campaign("a", a) };
     let mut stream = members.elections(0).campaign(request).await.unwrap().into_inner();
-    assert!(matches!(next_event(&mut stream).await, Some(Campaign::Elected(_))));
+    assert_matches!(next_event(&mut stream).await, Some(Campaign::Elected(_)));
     members.stand("b", b).await;
 
     drop(stream);
@@ -454,7 +455,7 @@ async fn election_term_survives_raft_leader_failure() {
     let mut events =
         client_at(new_leader).elections(0).transfer(transfer("t", "b")).await.unwrap().into_inner();
     while let Some(event) = tokio::time::timeout(TIMEOUT, events.message()).await.unwrap().unwrap() {
-        assert!(matches!(event.phase(), Phase::Requested | Phase::Committed | Phase::Progress), "{event:?}");
+        assert_matches!(event.phase(), Phase::Requested | Phase::Committed | Phase::Progress, "{event:?}");
     }
     tasks[1].abort();
     wait_until("the session of b expires", async || {

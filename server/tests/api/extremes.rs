@@ -83,7 +83,7 @@ fn leader<'a>(members: &'a [Member], users: &Users) -> &'a Member {
         let status = member.call("/v3/maintenance/status", &json!({}), &users.root);
         status["leader"] == status["header"]["member_id"]
     };
-    eventually("a leader", Duration::from_secs(60), || members.iter().find(leads))
+    eventually("a leader", Duration::from_mins(1), || members.iter().find(leads))
 }
 
 fn check_members(cluster: &mut Cluster, last_case: &str) {
@@ -171,7 +171,7 @@ fn restart_and_compare(cluster: &mut Cluster, members: &[Member]) {
     cluster.start_all();
 
     let root = Users::login(&members[0], "root");
-    eventually("equal hashes", Duration::from_secs(60), || {
+    eventually("equal hashes", Duration::from_mins(1), || {
         let hashes = members.iter().map(|member| member.call("/v3/maintenance/hashkv", &json!({}), &root));
         let hashes: BTreeSet<String> = hashes.map(|response| response["hash"].to_string()).collect();
         (hashes.len() == 1 && !hashes.contains("null")).then_some(())

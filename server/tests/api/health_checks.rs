@@ -16,7 +16,7 @@ use tenure_proto::tenure::v1::*;
 use tonic::Code;
 use tonic::transport::Channel;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const SERVICE: &str = "db";
 const ALLOW_LOOPBACK: &str = "--check-networks=127.0.0.0/8";
 

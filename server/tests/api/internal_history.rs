@@ -80,7 +80,7 @@ async fn assert_small(cluster: &Cluster) {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         };
-        let small = tokio::time::timeout(Duration::from_secs(60), small).await;
+        let small = tokio::time::timeout(Duration::from_mins(1), small).await;
         assert!(small.is_ok(), "{} bytes are left behind", client.size().await);
     }
 }
@@ -149,7 +149,7 @@ async fn full_store_allows_renewal_release_and_close() {
     // The waiter must be queued before the store is full.
     let mut locks = LocksClient::new(holder.channel.clone());
     let inspect = InspectLockRequest { name: "job".into(), limit: 0 };
-    let deadline = Deadline::after(Duration::from_secs(60));
+    let deadline = Deadline::after(Duration::from_mins(1));
     while locks.inspect(inspect.clone()).await.unwrap().into_inner().lock.unwrap().waiter_count == 0 {
         assert!(deadline.pause(), "the waiter was not queued");
     }

@@ -141,7 +141,7 @@ async fn concurrent_puts_do_not_overrun_the_quota() {
             }
         }
     });
-    let puts = tokio::time::timeout(std::time::Duration::from_secs(300), futures::future::join_all(puts));
+    let puts = tokio::time::timeout(std::time::Duration::from_mins(5), futures::future::join_all(puts));
     puts.await.expect("each put succeeds or exceeds the quota");
 
     let mut maintenance = MaintenanceClient::connect(server.endpoint()).await.unwrap();

@@ -1,6 +1,7 @@
 //! Tests `tenure.v1.Locks` on real servers: callers that disconnect, sessions that end while no
 //! call is open, and members that die. The recipe's own tests run in memory.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use tenure_grpc::etcdserverpb::kv_client::KvClient;
@@ -16,7 +17,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 use tonic_types::StatusExt;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 #[derive(Clone)]
 struct Client {
@@ -168,7 +169,7 @@ async fn expired_holder_is_replaced_without_open_calls() {
 
     let follow_request = FollowLockRequest { name: "x".into(), session_id: 1, owner_id: "a".into() };
     let mut events = client.locks.follow(follow_request).await.unwrap().into_inner();
-    assert!(matches!(events.message().await.unwrap().unwrap().event, Some(Event::Granted(_))));
+    assert_matches!(events.message().await.unwrap().unwrap().event, Some(Event::Granted(_)));
 
     client.lease.lease_revoke(LeaseRevokeRequest { id: 1 }).await.unwrap();
     match events.message().await.unwrap().unwrap().event {

@@ -1,6 +1,7 @@
 //! Tests the registry over gRPC on real servers: the life of an instance on one member, and three
 //! members that lose their leader and then their quorum.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Streaming};
 
 /// Time limit for background work that does not have to wait for a TTL.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const SERVICE: &str = "web";
 
 fn client(endpoint: String) -> RegistryClient<Channel> {
@@ -394,10 +395,10 @@ async fn member_without_quorum_serves_only_serializable_lookups() {
 
     // A linearizable lookup must fail instead of returning an empty list.
     let linearizable = LookupRequest { services: web_service(), ..Default::default() };
-    assert!(matches!(
+    assert_matches!(
         client.lookup(linearizable).await.unwrap_err().code(),
         Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded
-    ));
+    );
 }
 
 /// Returns the keys with a prefix and their values, read from one member.

@@ -9,7 +9,7 @@ use tenure_harness::{CertificateAuthority, Cluster, Launch, Server, eventually, 
 
 use crate::api::tls::{accepts_certificate, path_string, require_mtls, write_through_each_member};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 /// The first second of 2040 and of 2050.
 const YEAR_2040: i64 = 2_208_988_800;
 const YEAR_2050: i64 = 2_524_608_000;

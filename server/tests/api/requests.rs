@@ -1,5 +1,6 @@
 //! Tests the memory of requests: it follows their size, and all of them share one budget.
 
+use std::assert_matches;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
@@ -17,7 +18,7 @@ use tonic::Code;
 use tonic_types::StatusExt;
 
 const BUDGET_BYTES: usize = 16 << 20;
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 fn start(flags: &[&str]) -> Server {
     Cluster::start_with(1, flags).members.remove(0)
@@ -199,7 +200,7 @@ fn refused_uploads_that_stall_get_a_response_and_keep_little_memory() {
         let mut status = [0; 10];
         connection.set_read_timeout(Some(TIMEOUT)).unwrap();
         connection.read_exact(&mut status).unwrap();
-        assert!(matches!(&status, b"HTTP/1.1 4" | b"HTTP/1.1 5"), "{status:?}");
+        assert_matches!(&status, b"HTTP/1.1 4" | b"HTTP/1.1 5");
     }
 
     // Besides the budget, a connection's buffer could grow to 400 KiB.

@@ -20,7 +20,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 use tonic_types::StatusExt;
 
-const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
+const TIMEOUT: std::time::Duration = std::time::Duration::from_mins(1);
 const HOLDER_KEY: &str = "holder";
 /// Acquisition ids. A renewal can report a revocation only if the acquisition has one.
 const UNTRACKED: i64 = 0;

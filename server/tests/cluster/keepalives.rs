@@ -110,7 +110,7 @@ impl Callers {
                 tokio::time::sleep(PAUSE).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(60), waiting).await.expect("renewals have stalled");
+        tokio::time::timeout(Duration::from_mins(1), waiting).await.expect("renewals have stalled");
     }
 
     /// Waits until servers have refused two renewals.
@@ -121,9 +121,7 @@ impl Callers {
                 tokio::time::sleep(PAUSE).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(60), waiting)
-            .await
-            .expect("no renewal failed with an error");
+        tokio::time::timeout(Duration::from_mins(1), waiting).await.expect("no renewal failed with an error");
     }
 
     async fn finish(mut self) -> OutcomeCounts {

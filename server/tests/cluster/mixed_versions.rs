@@ -1,6 +1,7 @@
 //! Nothing above the cluster's feature level reaches the log, and an earlier version cannot join a
 //! cluster above its own level.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use serde_json::json;
@@ -130,7 +131,7 @@ async fn checksum_of_the_history_of_internal_keys_is_refused() {
         client.sum_history(peer_request(&cluster, message).await).await
     };
 
-    assert!(matches!(sum(true).await.unwrap().into_inner().outcome, Some(Outcome::Sum(_))));
+    assert_matches!(sum(true).await.unwrap().into_inner().outcome, Some(Outcome::Sum(_)));
     assert_eq!(sum(false).await.unwrap_err().code(), Code::FailedPrecondition);
 }
 

@@ -14,7 +14,7 @@ use tenure_proto::etcdserverpb::{Member, MemberListRequest};
 use tonic::transport::{Channel, Endpoint};
 
 /// Time limit for anything that a healthy cluster does within one or two elections.
-pub const TIMEOUT: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_mins(1);
 pub const WAITING: &str = "is waiting for all members";
 
 /// Returns a channel to a member. It connects with its first request.

@@ -39,7 +39,7 @@ fn etcdctl_check_perf_ends_without_errors() {
     let endpoints = format!("--endpoints={}", server.endpoint());
     let etcdctl = |arguments: &[&str]| {
         let program = Program::start(&NEW.etcdctl(), &[&[endpoints.as_str()], arguments].concat());
-        program.finish(Duration::from_secs(300))
+        program.finish(Duration::from_mins(5))
     };
 
     let finished = etcdctl(&["check", "perf", "--load=s"]);

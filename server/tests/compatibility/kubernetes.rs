@@ -29,7 +29,7 @@ use tonic::{Code, Request, Status, Streaming};
 
 const PODS: &str = "/registry/pods/";
 const COMPACT_REV_KEY: &str = "compact_rev_key";
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Client of the API server. It connects to all members and uses another one if one is gone.
 #[derive(Clone)]

@@ -31,7 +31,7 @@ const IN_MEMORY_ONLY: [&str; 6] = ["advance", "restart", "change_leader", "tick"
 /// They spend most of their time waiting.
 const PARALLELISM: usize = 6;
 /// Time limit for one response. Scripts send few requests, so a server that needs longer is stuck.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_mins(1);
 
 #[test]
 #[ignore = "needs etcd from .ci/peers.sh"]

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tenure_harness::{Finished, Launch, Program, Server};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Returns settings that work, for the test to break.
 fn valid_launch() -> (TempDir, Launch) {

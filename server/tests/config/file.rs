@@ -1,5 +1,6 @@
 //! Tests configuration files written for etcd, and `tenured config check`.
 
+use std::assert_matches;
 use std::ffi::OsString;
 use std::path::Path;
 use std::time::Duration;
@@ -119,9 +120,9 @@ fn etcd_sample_file_is_parsed() {
     assert_eq!(config.listen.client.len(), 2);
     assert!(config.listen.reuse_port && !config.membership.strict_reconfig_check);
     assert_eq!(config.bootstrap().unwrap().members.len(), 2);
-    assert_eq!(config.compaction.auto, AutoCompaction::Periodic(Duration::from_secs(3600)));
+    assert_eq!(config.compaction.auto, AutoCompaction::Periodic(Duration::from_hours(1)));
     assert_eq!(config.watch_progress_notify_interval, Duration::from_secs(5));
-    assert_eq!(config.corrupt_check_time, Duration::from_secs(5400));
+    assert_eq!(config.corrupt_check_time, Duration::from_mins(90));
     assert_eq!(config.log.outputs, [Output::Stderr, Output::File("/var/log/etcd.log".into())]);
 
     let unused = ["max-snapshots", "max-wals", "enable-pprof"];
@@ -315,8 +316,8 @@ fn yaml_number_and_boolean_notations_are_accepted() {
     assert!(warnings.is_empty(), "{warnings:?}");
     assert_eq!((config.limits.quota_bytes, config.limits.request_bytes_max), (Some(8 << 30), 1_572_864));
     assert_eq!((config.raft.snapshot_count, config.limits.txn_ops_max), (10_000, 256));
-    assert_eq!(config.corrupt_check_time, Duration::from_secs(600));
-    assert_eq!(config.compaction.auto, AutoCompaction::Periodic(Duration::from_secs(3600)));
+    assert_eq!(config.corrupt_check_time, Duration::from_mins(10));
+    assert_eq!(config.compaction.auto, AutoCompaction::Periodic(Duration::from_hours(1)));
     assert!(!config.raft.pre_vote && !config.membership.strict_reconfig_check);
 
     let error = error_of("max-txn-ops: 256.5\n");
@@ -388,7 +389,7 @@ fn config_check_omits_errors_that_the_default_of_an_invalid_flag_causes() {
 
         let report = check(&format!("config check {valid} {invalid} x"), "");
         let errors: Vec<_> = report.diagnostics.iter().filter(|line| line.starts_with("error: ")).collect();
-        assert!(matches!(errors[..], [only] if only.starts_with("error: invalid value")), "{report:?}");
+        assert_matches!(errors[..], [only] if only.starts_with("error: invalid value"), "{report:?}");
     }
 }
 
@@ -426,5 +427,5 @@ fn invalid_config_subcommand_prints_usage() {
         let error = read(line, &[], "").unwrap_err().to_string();
         assert!(error.starts_with("usage: tenured config check [FILE] [flags]"), "{error}");
     }
-    assert!(matches!(read("config check --help", &[], ""), Ok(Invocation::Print(_))));
+    assert_matches!(read("config check --help", &[], ""), Ok(Invocation::Print(_)));
 }

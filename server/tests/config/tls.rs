@@ -116,7 +116,7 @@ fn config_check_reads_the_tls_files() {
         let flags = ["cert-file", "key-file", "trusted-ca-file"].into_iter().zip(paths);
         arguments.extend(flags.map(|(flag, path)| format!("--peer-{flag}={}", path.display())));
         let finished =
-            Program::start(&Launch::program_under_test(), &arguments).finish(Duration::from_secs(60));
+            Program::start(&Launch::program_under_test(), &arguments).finish(Duration::from_mins(1));
         (finished.code(), finished.stderr)
     };
     assert_eq!(check([&certificate, &key, &ca.file]), (0, String::new()));

@@ -49,7 +49,7 @@ fn settings() -> Settings {
         retention: Retention::Everything,
         compact_when_full: false,
         event_history: true,
-        watch_progress_interval: Duration::from_secs(600),
+        watch_progress_interval: Duration::from_mins(10),
         corruption_check_interval: Duration::ZERO,
         first_proposal_number: 1,
         readiness: tenured::process::readiness::Readiness::default(),

@@ -30,7 +30,7 @@ use watcher::Watcher;
 
 const WORKERS: usize = 8;
 /// Time limit for anything that a running server does at once.
-pub const TIMEOUT: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_mins(1);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_writes_survive_a_few_kills() {

@@ -21,7 +21,7 @@ use crate::probe::{leader, wait_until_all_serve};
 /// Pause between two faults.
 const PAUSE_BETWEEN_FAULTS: Duration = Duration::from_millis(700);
 /// Time limit for reading a member's whole history.
-const HISTORY_TIMEOUT: Duration = Duration::from_secs(60);
+const HISTORY_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Parameters of a campaign.
 pub struct Plan {

@@ -9,7 +9,7 @@ use tenure_proto::health::health_check_response::ServingStatus;
 
 use crate::volume::Volume;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 fn await_page(server: &Server, path: &str, text: &str) {
     let shows = || get(server.launch.client_port, path).1.contains(text).then_some(());

@@ -30,7 +30,7 @@ const MAX_PAUSE_MS: u64 = 40;
 const TTLS_S: std::ops::Range<i64> = 2..5;
 /// Maximum time that a holder waits for its lease to disappear. A cluster without a leader removes
 /// no leases.
-const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
+const REMOVAL_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Maximum lag of watchers behind a cluster without faults.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(20);

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use crate::cluster::{Cluster, Member};
 
 /// Time limit for every member to serve again after the faults have ended.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_mins(1);
 /// Time limit for a single request to a running member.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 

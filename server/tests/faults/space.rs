@@ -18,7 +18,7 @@ use crate::network::run;
 use crate::volume::Volume;
 
 const MIB: u64 = 1 << 20;
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Overwrites one key with an incompressible value of 1 MiB.
 struct Writer {

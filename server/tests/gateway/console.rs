@@ -18,7 +18,7 @@ fn settings(port: u16) -> Value {
 
 /// Repeats a request until its JSON response meets the condition, and returns that response.
 fn poll(port: u16, path: &str, mut condition: impl FnMut(&Value) -> bool) -> Value {
-    let deadline = Instant::now() + Duration::from_secs(60);
+    let deadline = Instant::now() + Duration::from_mins(1);
     loop {
         let response = serde_json::from_str(&send(port, "GET", path, "", "").1).unwrap();
         if condition(&response) {

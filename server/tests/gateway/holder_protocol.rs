@@ -8,7 +8,7 @@ use tenure_harness::Server;
 use tenure_harness::http::Request;
 
 const PAGE: &str = include_str!("../../../docs/internals/holder-protocol.md");
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The values of the example's `$NAME`s.
 type Variables = BTreeMap<String, String>;

@@ -13,7 +13,7 @@ use tenure_harness::Server;
 use tenure_harness::http::{Request, Response};
 
 const ENABLE: &str = "--enable-v2=true";
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 #[derive(Clone, Copy)]
 struct Client {

@@ -2,6 +2,7 @@
 //!
 //! `slow_sessions.c` is loaded into the server; it needs a C compiler.
 
+use std::assert_matches;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -61,7 +62,7 @@ fn impatient<T>(message: T) -> Request<T> {
 
 #[track_caller]
 fn assert_timeout(status: &Status) {
-    assert!(matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded), "{status}");
+    assert_matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded, "{status}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -10,7 +10,7 @@ use tenure_data::restore::{Plan, restore};
 use tenure_data::urls::parse_peer_urls;
 use tenure_harness::{Cluster, Launch, Server, eventually, get};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 #[test]
 #[ignore = "needs a machine on which no member stalls for a second"]

@@ -188,8 +188,6 @@ pub fn receive_fd(socket: &UnixStream) -> std::io::Result<OwnedFd> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     #[test]

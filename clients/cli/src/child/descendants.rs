@@ -220,8 +220,6 @@ impl Drop for ProcessGroupGuard {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     #[test]

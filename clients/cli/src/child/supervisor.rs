@@ -52,7 +52,7 @@ const TIMED_OUT_STOP: Duration = Duration::from_secs(10);
 /// Bounds of the interval between searches for processes that could not be killed. It grows with
 /// the command's age, because each search reads all of `/proc`.
 const SEARCH_INTERVAL_MIN: Duration = Duration::from_millis(500);
-const SEARCH_INTERVAL_MAX: Duration = Duration::from_secs(60);
+const SEARCH_INTERVAL_MAX: Duration = Duration::from_mins(1);
 /// Interval between two rounds of killing. Each round also reaches processes that were started or
 /// orphaned since the last one.
 const KILL_INTERVAL: Duration = Duration::from_millis(20);

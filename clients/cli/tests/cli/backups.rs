@@ -1,5 +1,6 @@
 //! Tests scheduled backups: `tenure snapshot save DIR --keep N`, and the metric for their age.
 
+use std::assert_matches;
 use std::fs::{self, File};
 use std::path::Path;
 use std::time::SystemTime;
@@ -56,10 +57,8 @@ fn rotation_deletes_only_the_oldest_backups_of_the_same_cluster() {
     let (others, backups): (Vec<_>, Vec<_>) =
         file_names(directory).into_iter().partition(|name| unrelated.contains(name));
     assert_eq!(others.len(), unrelated.len());
-    assert!(
-        matches!(&backups[..], [older, newer] if older.ends_with("-3.db") && newer.ends_with("-4.db")),
-        "{backups:?}"
-    );
+    assert_matches!(&backups[..], [older, newer] if older.ends_with("-3.db") && newer.ends_with("-4.db"),
+        "{backups:?}");
     run_ok(&["snapshot", "status", directory.join(&backups[1]).to_str().unwrap()]);
 }
 

@@ -87,10 +87,10 @@ fn check_ends_a_command_that_ignores_its_owner() {
 
     let signalled = Instant::now();
     leader.signal(Signal::TERM);
-    eventually("the term ends", Duration::from_secs(180), || {
+    eventually("the term ends", Duration::from_mins(3), || {
         fs::read_to_string(&log).unwrap().contains("the health check keeps failing").then_some(())
     });
-    assert!(signalled.elapsed() >= Duration::from_secs(60));
+    assert!(signalled.elapsed() >= Duration::from_mins(1));
     assert_eq!(leader.wait_exit_code(), 76);
 }
 

@@ -1,6 +1,7 @@
 //! Clients that keep running while their cluster is restored from a backup carry no session, watch
 //! or login over to it, and continue without a restart.
 
+use std::assert_matches;
 use std::path::Path;
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use crate::fixture::{TIMEOUT, run_ok};
 /// TTL of sessions in a backup. Short, because the restored cluster waits that long.
 const SHORT_TTL: Duration = Duration::from_secs(5);
 /// TTL of sessions that are opened after the backup. They cannot expire during a test.
-const LONG_TTL: Duration = Duration::from_secs(600);
+const LONG_TTL: Duration = Duration::from_mins(10);
 
 struct Setup {
     server: Server,
@@ -95,9 +96,9 @@ async fn restore_ends_locks_watches_and_writes_in_flight() {
 
     let loss = with_timeout(unsaved.lost()).await.to_string();
     assert!(loss.contains("was replaced by cluster"), "{loss}");
-    assert!(matches!(saved.check(), Err(Error::Lost(_))));
+    assert_matches!(saved.check(), Err(Error::Lost(_)));
     assert_eq!(saved.kv().put("key", "stale").await.unwrap_err().reason(), CLUSTER_CHANGED);
-    assert!(matches!(with_timeout(watch.next()).await, Err(Error::Compacted { .. })));
+    assert_matches!(with_timeout(watch.next()).await, Err(Error::Compacted { .. }));
 
     // A client that was idle learns of the change from its next call, which is not executed.
     assert_eq!(idle.kv().put("key", "blind").await.unwrap_err().reason(), CLUSTER_CHANGED);

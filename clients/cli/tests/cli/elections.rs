@@ -249,7 +249,7 @@ fn command_that_ignores_a_signal_is_a_problem_until_it_exits() {
 
     hung.signal(Signal::TERM);
     let report = || member.ok("why db").contains("hung was asked to stop").then_some(());
-    tenure_harness::eventually("it is reported", Duration::from_secs(120), report);
+    tenure_harness::eventually("it is reported", Duration::from_mins(2), report);
 
     member.ok("put exit yes");
     assert_eq!(hung.wait_exit_code(), 0);

@@ -1,5 +1,6 @@
 //! Tests `tenure lock --once-per` and the display of a job's latest run.
 
+use std::assert_matches;
 use std::fs;
 
 use rustix::process::Signal;
@@ -109,7 +110,7 @@ async fn skipped_trigger_replaces_the_time_of_an_earlier_run_by_hand() {
     let hour_ms = |hour: i64| (1_719_792_000 + hour * 3_600) * 1_000;
 
     for (hour, usual_hour) in [(14, 14), (23, 23), (15, 23)] {
-        let job = client.lock("job").once_per(std::time::Duration::from_secs(86_400));
+        let job = client.lock("job").once_per(std::time::Duration::from_hours(24));
         let outcome = job.triggered_at(hour_ms(hour)).run(async |_, _| Ok::<_, String>(())).await.unwrap();
         assert_eq!(matches!(outcome, tenure_client::OnceOutcome::Ran(_)), hour == 14);
 
@@ -124,14 +125,13 @@ async fn trigger_that_is_skipped_during_a_run_by_hand_keeps_its_time_beside_the_
     let member = Single::start(&[]);
     let client = tenure_client::Client::connect(&member.address()).unwrap();
     let hour_ms = |hour: i64| (1_719_792_000 + hour * 3_600) * 1_000;
-    let job = |hour| {
-        client.lock("job").once_per(std::time::Duration::from_secs(86_400)).triggered_at(hour_ms(hour))
-    };
+    let job =
+        |hour| client.lock("job").once_per(std::time::Duration::from_hours(24)).triggered_at(hour_ms(hour));
 
     let work = async |_, _| job(23).run(async |_, _| Err::<(), _>("the slot ran twice")).await.map(drop);
     let outcome = job(14).run(work).await.unwrap();
 
-    assert!(matches!(outcome, tenure_client::OnceOutcome::Ran(_)));
+    assert_matches!(outcome, tenure_client::OnceOutcome::Ran(_));
     assert_eq!(last_run(&member, "job")["state"], "succeeded");
     assert_eq!(stored_run(&member).trigger_unix_ms, Some(hour_ms(23)));
 }

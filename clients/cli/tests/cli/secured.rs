@@ -1,6 +1,7 @@
 //! Tests a cluster that was prepared with `tenure secure`: every connection is encrypted, and calls
 //! need a user from the first moment on.
 
+use std::assert_matches;
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -305,7 +306,7 @@ fn client_reloads_certificate_and_never_uses_plaintext() {
 
     let client = Client::with_tls_files(&address, Options::default(), files).unwrap();
     let write = || runtime.block_on(client.kv().put("k", "v").into_future());
-    assert!(matches!(write(), Err(tenure_client::Error::Refused { .. })));
+    assert_matches!(write(), Err(tenure_client::Error::Refused { .. }));
 
     fs::copy(path("root.crt"), path("app.crt")).unwrap();
     fs::copy(path("root.key"), path("app.key")).unwrap();

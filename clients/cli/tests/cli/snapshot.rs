@@ -302,7 +302,7 @@ async fn failed_save_leaves_no_file() {
     let (code, _) = run_err(&["snapshot", "status", path_str(&file)]);
     assert_eq!((code, std::fs::read_dir(home.path()).unwrap().count()), (1, 0));
 
-    tokio::time::timeout(Duration::from_secs(60), async {
+    tokio::time::timeout(Duration::from_mins(1), async {
         let cluster = Cluster::start_ready(&home.path().join("data"), 1, free_ports(1));
         let missing_path = home.path().join("missing").join("backup.db");
         // The first member that answers is used.

@@ -204,7 +204,7 @@ async fn rust_resolver_outlasts_a_refusal() {
     let mut resolver = client.registry().resolve("web").await.unwrap();
 
     member.run(&["--user=root:password-of-root", "auth", "enable"]);
-    let refused = tokio::time::timeout(Duration::from_secs(60), resolver.changed()).await;
+    let refused = tokio::time::timeout(Duration::from_mins(1), resolver.changed()).await;
     let error = refused.unwrap().unwrap_err();
     assert!(error.to_string().contains("user name is empty"), "{error}");
 

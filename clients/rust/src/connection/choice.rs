@@ -12,7 +12,7 @@ const WAITER_PAUSE_FACTOR: u32 = 10;
 pub(crate) const GAIN_MIN: Duration = Duration::from_millis(5);
 /// Number of successful calls at a member before its first survey, which spares short-lived clients.
 const CALLS_BEFORE_SURVEY: u32 = 3;
-pub(crate) const SURVEY_INTERVAL: Duration = Duration::from_secs(60);
+pub(crate) const SURVEY_INTERVAL: Duration = Duration::from_mins(1);
 
 /// What a client has observed of its current member.
 #[derive(Default)]

@@ -346,6 +346,8 @@ fn decode_info(status: &Status) -> ErrorInfo {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn fault(code: Code, text: &str) -> Fault {
@@ -354,16 +356,16 @@ mod tests {
 
     #[test]
     fn outcome_is_unknown_unless_the_request_was_not_proposed() {
-        assert!(matches!(fault(Code::Unavailable, "etcdserver: no leader"), Fault::NotExecuted(_)));
-        assert!(matches!(fault(Code::Unknown, "etcdserver: too many requests"), Fault::NotExecuted(_)));
+        assert_matches!(fault(Code::Unavailable, "etcdserver: no leader"), Fault::NotExecuted(_));
+        assert_matches!(fault(Code::Unknown, "etcdserver: too many requests"), Fault::NotExecuted(_));
 
         for text in
             ["etcdserver: leader changed", "etcdserver: request timed out", "etcdserver: server stopped", ""]
         {
-            assert!(matches!(fault(Code::Unavailable, text), Fault::Lost(_)), "{text}");
+            assert_matches!(fault(Code::Unavailable, text), Fault::Lost(_), "{text}");
         }
         for code in [Code::DeadlineExceeded, Code::Cancelled, Code::Unknown, Code::Internal] {
-            assert!(matches!(fault(code, "whatever"), Fault::Lost(_)), "{code:?}");
+            assert_matches!(fault(code, "whatever"), Fault::Lost(_), "{code:?}");
         }
     }
 

@@ -293,6 +293,8 @@ impl HttpBody for CheckedBody {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use tenure_proto::etcdserverpb::RangeResponse;
     use tenure_proto::mvccpb::KeyValue;
 
@@ -317,7 +319,7 @@ mod tests {
         let pin = pinned(0xa, 10);
         assert_eq!(pin.observe(0, 0, 99), Ok(()));
         assert_eq!(pin.observe(0, 0xa, 5), Ok(()));
-        assert!(matches!(pin.observe(0, 0xb, 9), Err(Mismatch::Rejected(_))));
+        assert_matches!(pin.observe(0, 0xb, 9), Err(Mismatch::Rejected(_)));
         assert_eq!(pin.check(0), Ok(()));
 
         assert_eq!(pin.observe(0, 0xb, 10), Err(Mismatch::Moved));
@@ -326,7 +328,7 @@ mod tests {
         assert!(pin.check(0).is_err());
 
         for generation in [0, 1] {
-            assert!(matches!(pin.observe(generation, 0xa, 99), Err(Mismatch::Rejected(_))));
+            assert_matches!(pin.observe(generation, 0xa, 99), Err(Mismatch::Rejected(_)));
         }
         assert_eq!(pin.generation(), 1);
     }

@@ -150,8 +150,6 @@ impl HealthTracker {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     fn passing() -> CheckResult {
@@ -237,7 +235,7 @@ mod tests {
         let started = tokio::time::Instant::now();
         let calls = Arc::new(std::sync::Mutex::new(Vec::new()));
         let recorded = calls.clone();
-        let times = CheckTimes { every: Duration::from_secs(60), ..CheckTimes::default() };
+        let times = CheckTimes { every: Duration::from_mins(1), ..CheckTimes::default() };
         let check = Check::new(times, move || {
             let elapsed_s = started.elapsed().as_secs();
             recorded.lock().unwrap().push(elapsed_s);

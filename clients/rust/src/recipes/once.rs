@@ -42,7 +42,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// use tenure_client::OnceOutcome;
 /// # async fn report(slot: i64) -> std::io::Result<()> { Ok(()) }
 /// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::Error> {
-/// let job = client.lock("jobs/report").once_per(Duration::from_secs(3600));
+/// let job = client.lock("jobs/report").once_per(Duration::from_hours(1));
 /// match job.run(|_held, run| report(run.slot)).await? {
 ///     OnceOutcome::Ran(result) => println!("ran here: {result:?}"),
 ///     OnceOutcome::Skipped(run) => println!("already started on {}", run.host),

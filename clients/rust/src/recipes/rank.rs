@@ -24,7 +24,7 @@ const VACANT_PERIOD: Duration = Duration::from_millis(500);
 /// Duration up to which a reading suits even the shortest settling period.
 const QUICK_READING: Duration = Duration::from_millis(500);
 /// Time limit of the function for a final rank, which may have to stop a replica first.
-pub const FINAL_READING_MAX: Duration = Duration::from_secs(60);
+pub const FINAL_READING_MAX: Duration = Duration::from_mins(1);
 
 /// Numbers the updates of all candidacies, so that a delayed one cannot block those of a later one.
 fn next_seq() -> i64 {

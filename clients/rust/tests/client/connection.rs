@@ -1,6 +1,7 @@
 //! Tests the connection contract of the holder protocol. The end-to-end test of holders covers names
 //! with several addresses, and the command line's tests cover TLS.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -37,7 +38,7 @@ async fn calls_move_from_a_learner_to_a_voter() {
     }
 
     let error = impatient_client(&cluster.endpoints()[learner]).kv().put("a", "b").await.unwrap_err();
-    assert!(matches!(&error, Error::Refused { text, .. } if text.contains("learner")), "{error:?}");
+    assert_matches!(&error, Error::Refused { text, .. } if text.contains("learner"));
 
     let lock = impatient_client(&cluster.endpoints()[learner]).lock("a");
     assert!(matches!(lock.acquire_within(Duration::from_millis(300)).await, Err(Error::Unavailable(_))));

@@ -1,6 +1,7 @@
 //! Tests that a grant ends on the server after its code has stopped, whatever interrupts that code,
 //! and that clients recover from outages.
 
+use std::assert_matches;
 use std::future::pending;
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use crate::fixture::{Cluster, wait_until, with_timeout};
 async fn start() -> (Cluster, Client, Session) {
     let cluster = Cluster::single();
     let client = cluster.client();
-    let session = client.session(Duration::from_secs(600)).await.unwrap();
+    let session = client.session(Duration::from_mins(10)).await.unwrap();
     (cluster, client, session)
 }
 
@@ -42,7 +43,7 @@ async fn revoked_lock_is_acknowledged_after_its_work_has_returned() {
     }))
     .await;
 
-    assert!(matches!(result, Err(Error::Lost(_))));
+    assert_matches!(result, Err(Error::Lost(_)));
     wait_until("the lock is free", || is_free(&client)).await;
     other.check().unwrap();
 }
@@ -58,7 +59,7 @@ async fn lost_or_released_grant_cannot_be_used() {
     locked.run(async |_| started = true).await.unwrap_err();
     assert!(!started);
 
-    let session = client.session(Duration::from_secs(600)).await.unwrap();
+    let session = client.session(Duration::from_mins(10)).await.unwrap();
     let mut locked = client.lock("x").session(&session).shared().acquire().await.unwrap();
     let before = locked.held();
     assert!(locked.upgrade().await.unwrap());
@@ -72,7 +73,7 @@ async fn term_that_ended_during_a_disconnection_is_lost() {
     let (cluster, direct, _) = start().await;
     let proxy = Proxy::start(cluster.endpoint()).await;
     let client = Client::connect(&proxy.endpoint).unwrap();
-    let session = client.session(Duration::from_secs(600)).await.unwrap();
+    let session = client.session(Duration::from_mins(10)).await.unwrap();
 
     for stand_again in [false, true] {
         let candidate = client.election("e").candidate("a").session(&session);
@@ -94,7 +95,7 @@ async fn term_that_ended_during_a_disconnection_is_lost() {
             term.lost().await
         }));
 
-        assert!(matches!(result.await, Err(Error::Lost(_))));
+        assert_matches!(result.await, Err(Error::Lost(_)));
         with_timeout(direct.election("e").candidate("b").run(async |_| ())).await.unwrap();
     }
 }
@@ -171,10 +172,10 @@ async fn close_stops_the_work_before_releasing_resources() {
     let (work_result, close_result, watch_result) =
         with_timeout(futures::future::join3(work, close, watch.next())).await;
 
-    assert!(matches!(
+    assert_matches!(
         (work_result, close_result, watch_result),
         (Err(Error::Lost(_)), Ok(()), Err(Error::Closed))
-    ));
+    );
     assert_eq!(client.kv().get("k").await, Err(Error::Closed));
     assert!(other.registry().resolve("web").await.unwrap().instances().is_empty());
     wait_until("the lock is free", || is_free(&other)).await;
@@ -192,7 +193,7 @@ async fn close_inside_critical_section_is_deferred_until_it_ends() {
         was_free = Some(is_free(&other).await);
     });
 
-    assert!(matches!(with_timeout(work).await, Err(Error::Lost(_))));
+    assert_matches!(with_timeout(work).await, Err(Error::Lost(_)));
     assert_eq!(was_free, Some(false));
     wait_until("the lock is free", || is_free(&other)).await;
 }

@@ -2,6 +2,7 @@
 //! holder learns of its loss in time, releases only when its code has ended, and never releases
 //! another holder's grant.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -112,7 +113,7 @@ async fn partitioned_holder_is_notified_before_its_lock_expires() {
     });
     let error = tokio::time::timeout(TIMEOUT, run).await.unwrap().unwrap_err();
 
-    assert!(matches!(error, Error::Lost(_)), "{error}");
+    assert_matches!(error, Error::Lost(_));
     assert!(notified.load(Ordering::SeqCst) && dropped.load(Ordering::SeqCst));
 
     let next = tokio::time::timeout(TIMEOUT, direct.lock("x").acquire()).await.unwrap().unwrap();
@@ -157,7 +158,7 @@ async fn waiter_leaves_queue_on_cancel_but_not_on_reconnect() {
     wait_until("the queue is empty", || async { waiter_count().await == 0 }).await;
 
     let proxy = Proxy::start(cluster.endpoint()).await;
-    let lock = client_with_short_timeouts(&proxy.endpoint).lock("x").ttl(Duration::from_secs(60));
+    let lock = client_with_short_timeouts(&proxy.endpoint).lock("x").ttl(Duration::from_mins(1));
     let reconnecting = tokio::spawn(async move { lock.acquire().await });
     wait_until("the waiter is queued", || async { waiter_count().await == 1 }).await;
     let first_waiter = client.lock("x").inspect().await.unwrap().waiters[0].clone();
@@ -193,7 +194,7 @@ async fn failed_release_is_retried_in_the_background() {
         ..Options::default()
     };
     let client = Client::with_options(&proxy.endpoint, options.clone()).unwrap();
-    let session = client.session(Duration::from_secs(300)).await.unwrap();
+    let session = client.session(Duration::from_mins(5)).await.unwrap();
 
     let lock = client.lock("x").session(&session);
     let cut_off = || proxy.set(Mode::BlackHole);
@@ -219,7 +220,7 @@ async fn failed_release_is_retried_in_the_background() {
     assert!(session.check().is_ok());
 
     // Closing the lock's own session fails at first.
-    let locked = client.lock("x").ttl(Duration::from_secs(300)).acquire().await.unwrap();
+    let locked = client.lock("x").ttl(Duration::from_mins(5)).acquire().await.unwrap();
     proxy.set(Mode::BlackHole);
     drop(locked);
     tokio::time::sleep(2 * options.request_timeout).await;
@@ -255,7 +256,7 @@ async fn failed_report_of_a_new_health_is_retried_before_the_next_heartbeat() {
     let proxy = Proxy::start(cluster.endpoint()).await;
     let client = client_with_short_timeouts(&proxy.endpoint);
     let instance = client.registry().instance("web", "w1").health(Health::Starting);
-    let registered = instance.ttl(Duration::from_secs(3_600)).register().await.unwrap();
+    let registered = instance.ttl(Duration::from_hours(1)).register().await.unwrap();
 
     // The heartbeat fails alongside this call.
     proxy.set(Mode::Cut);
@@ -286,7 +287,7 @@ async fn broken_lock_reports_operator_and_reason() {
     let loss = tokio::time::timeout(TIMEOUT, locked.lost()).await.unwrap().to_string();
     assert!(loss.contains("an operator") && loss.contains("the host is dead"), "{loss}");
     let error = locked.kv().put("k", "v").await.unwrap_err();
-    assert!(matches!(error, Error::Stale(_)), "{error}");
+    assert_matches!(error, Error::Stale(_));
 }
 
 /// E3, E4: the observer receives every term once and in order, and every vacancy.
@@ -297,7 +298,7 @@ async fn observer_misses_no_events_across_disconnections() {
     let election = cluster.client().election("e");
     let mut observer = client_with_short_timeouts(&proxy.endpoint).election("e").observe();
     let mut next = async || tokio::time::timeout(TIMEOUT, observer.next()).await.unwrap().unwrap();
-    assert!(matches!(next().await, ObserverEvent::Vacant(_)));
+    assert_matches!(next().await, ObserverEvent::Vacant(_));
 
     for (round, mode) in [Mode::Pass, Mode::Cut, Mode::BlackHole].into_iter().enumerate() {
         proxy.set(mode);
@@ -371,7 +372,7 @@ async fn lock_upgrade_succeeds_only_for_the_sole_holder() {
     let token = first.token();
     assert!(first.upgrade().await.unwrap());
     assert!(first.token() > token);
-    assert!(matches!(before.kv().put("k", "old").await, Err(Error::Stale(_))));
+    assert_matches!(before.kv().put("k", "old").await, Err(Error::Stale(_)));
     first.kv().put("k", "new").await.unwrap();
     assert!(client.lock("x").shared().try_acquire().await.unwrap().is_none());
 

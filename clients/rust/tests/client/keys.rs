@@ -1,5 +1,6 @@
 //! Tests keys, transactions, guards and watches against a live member.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use tenure_client::proto::mvccpb::event::EventType;
@@ -36,7 +37,7 @@ async fn keys_are_written_read_and_removed() {
     kv.compact(compacted).await.unwrap();
     kv.compact(compacted).await.unwrap();
     let error = kv.get("jobs/1").revision(first).await.unwrap_err();
-    assert!(matches!(error, Error::Compacted { .. }), "{error}");
+    assert_matches!(error, Error::Compacted { .. });
 }
 
 #[tokio::test]
@@ -80,7 +81,7 @@ async fn guarded_writes_fail_after_the_grant_ends() {
         guarded.delete("account").await.unwrap_err(),
         guarded.txn().otherwise(kv.put("account", "4")).commit().await.unwrap_err(),
     ] {
-        assert!(matches!(error, Error::Stale(_)), "{error}");
+        assert_matches!(error, Error::Stale(_));
     }
     assert_eq!(kv.get("account").await.unwrap().first().unwrap().value, "1");
 }

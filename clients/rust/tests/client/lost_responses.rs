@@ -1,6 +1,7 @@
 //! Tests calls whose response is lost. A read is repeated at another member. A write is reported as
 //! unknown and sent only once.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use tenure_client::proto::tenure::v1::SetInstanceRequest;
@@ -65,7 +66,7 @@ async fn unconditional_change_of_an_instance_is_not_repeated() {
     let change = Some(Change::Maintenance(true));
     let request = SetInstanceRequest { service: "web".into(), id: "a".into(), change, ..Default::default() };
     let result = client.admin().set_instance(request).await;
-    assert!(matches!(result, Err(Error::Unknown(_))), "{result:?}");
+    assert_matches!(result, Err(Error::Unknown(_)));
 }
 
 #[tokio::test]
@@ -95,7 +96,7 @@ async fn unsent_write_fails_over_or_reports_unavailable() {
     let options = Options { request_timeout: Duration::from_millis(500), ..short_timeouts() };
 
     let error = Client::with_options(&unreachable, options).unwrap().kv().put("k", "v").await.unwrap_err();
-    assert!(matches!(&error, Error::Unavailable(text) if text.contains(&unreachable)), "{error}");
+    assert_matches!(&error, Error::Unavailable(text) if text.contains(&unreachable));
 
     for _ in 0..5 {
         let endpoints = format!("{unreachable},{}", cluster.endpoint());
@@ -119,7 +120,7 @@ async fn owner_id_is_reused_only_if_no_request_can_still_arrive() {
     let cluster = Cluster::single();
     let proxy = Proxy::start(cluster.endpoint()).await;
     let client = Client::connect(&proxy.endpoint).unwrap();
-    let lock = client.lock("reused").session(&client.session(Duration::from_secs(600)).await.unwrap());
+    let lock = client.lock("reused").session(&client.session(Duration::from_mins(10)).await.unwrap());
     let direct = cluster.client().lock("reused");
     let owner = async || direct.inspect().await.unwrap().holders.remove(0).owner_id;
     let next_owner = async || lock.run(|_| owner()).await.unwrap();

@@ -25,7 +25,7 @@ async fn start(streams: Streams) -> (Cluster, Arc<GrpcProxy>, Client) {
 }
 
 async fn new_lock(client: &Client) -> Lock {
-    client.lock("x").session(&client.session(Duration::from_secs(600)).await.unwrap())
+    client.lock("x").session(&client.session(Duration::from_mins(10)).await.unwrap())
 }
 
 /// Acquires and releases the lock until the condition holds.

@@ -1,6 +1,7 @@
 //! Tests jobs that start at most once per period. A caller's clock is simulated by the slot that it
 //! would compute.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::sync::Mutex;
@@ -19,7 +20,7 @@ use crate::fixture::grpc_proxy::{GrpcProxy, Streams};
 use crate::fixture::proxy::{Mode, Proxy};
 use crate::fixture::{Cluster, TIMEOUT, wait_until, with_timeout};
 
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 /// The start of an hour in the past.
 const SLOT: i64 = 1_700_002_800;
 
@@ -172,7 +173,7 @@ async fn outage_during_the_first_read_neither_fails_nor_repeats_the_job() {
     assert_eq!(proxy.mode(), Mode::Pass, "the response was not lost");
 
     proxy.set(Mode::LoseReplyTo("job"));
-    assert!(matches!(run(job_at(&client, "job", SLOT)).await, Ok(OnceOutcome::Skipped(_))));
+    assert_matches!(run(job_at(&client, "job", SLOT)).await, Ok(OnceOutcome::Skipped(_)));
     assert_eq!(proxy.mode(), Mode::Pass, "the response was not lost");
 }
 
@@ -220,7 +221,7 @@ async fn leader_change_during_a_job_keeps_its_slot_and_result() {
     let leader = cluster.leader().await;
     cluster.kill(leader);
     started.record_result(Ok(())).await.unwrap();
-    assert!(matches!(retrying.await.unwrap(), Ok(OnceOutcome::Skipped(_))));
+    assert_matches!(retrying.await.unwrap(), Ok(OnceOutcome::Skipped(_)));
     started.release().await.unwrap();
 
     let starts = Mutex::new(Vec::new());
@@ -256,11 +257,11 @@ async fn retry_repeats_a_slot_until_it_succeeds() {
     let record = started.record().clone();
     assert_eq!(lock.is_interrupted(&record).await, Ok(false));
     kill_at_once(&client, started.session().id()).await;
-    assert!(matches!(started.record_result(Ok(())).await, Err(Error::Stale(_) | Error::Lost(_))));
+    assert_matches!(started.record_result(Ok(())).await, Err(Error::Stale(_) | Error::Lost(_)));
     assert_eq!(lock.is_interrupted(&record).await, Ok(true));
 
     assert_eq!(run(job.clone().retry()).await, Ok(OnceOutcome::Ran(Ok(4))));
-    assert!(matches!(run(job.retry()).await, Ok(OnceOutcome::Skipped(_))));
+    assert_matches!(run(job.retry()).await, Ok(OnceOutcome::Skipped(_)));
     assert_eq!(run(job_at(&client, "job", SLOT + 3_600).retry()).await, Ok(OnceOutcome::Ran(Ok(1))));
 }
 
@@ -314,7 +315,7 @@ async fn record_has_the_documented_format_and_deleting_it_resets_the_job() {
     // Another library may add fields, and the slot of another period is compared as a time.
     let foreign = json!({"slot": SLOT + 60, "period_s": 60, "state": "failed", "error": null, "new": []});
     kv.put("once/a/b %c", foreign.to_string()).await.unwrap();
-    assert!(matches!(run(job.clone().retry()).await, Ok(OnceOutcome::Skipped(_))));
+    assert_matches!(run(job.clone().retry()).await, Ok(OnceOutcome::Skipped(_)));
 
     kv.put("once/a/b %c", "yesterday").await.unwrap();
     let error = run(job.clone()).await.unwrap_err();
@@ -352,7 +353,7 @@ async fn result_after_an_unnoticed_loss_reports_the_loss_and_not_a_changed_recor
     other.kv().delete("once/job").await.unwrap();
 
     let result = started.record_result(Ok(())).await;
-    assert!(matches!(result, Err(Error::Stale(_) | Error::Lost(_))), "{result:?}");
+    assert_matches!(result, Err(Error::Stale(_) | Error::Lost(_)));
 }
 
 #[tokio::test]
@@ -368,7 +369,7 @@ async fn invalid_options_are_refused() {
         client.lock("job").once_per(Duration::ZERO),
         client.lock("job").once_per(Duration::from_millis(1_500)),
     ] {
-        assert!(matches!(run(job).await, Err(Error::Setup(_))));
+        assert_matches!(run(job).await, Err(Error::Setup(_)));
     }
 }
 

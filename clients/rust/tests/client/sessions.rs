@@ -1,6 +1,7 @@
 //! Tests sessions against a live member. A session lasts while a handle to it exists and members
 //! can be reached. The client treats it as lost before the server ends it.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use tenure_client::{Client, Error, Loss, Options, Session, State};
@@ -124,14 +125,14 @@ async fn revoked_session_is_lost_at_the_next_renewal() {
 
     client.leases().revoke(session.id()).await.unwrap();
     assert_eq!(tokio::time::timeout(TIMEOUT, session.lost()).await.unwrap(), Loss::Ended);
-    assert!(matches!(session.check(), Err(Error::Lost(_))));
+    assert_matches!(session.check(), Err(Error::Lost(_)));
 }
 
 #[tokio::test]
 async fn close_ends_the_session_on_client_and_server() {
     let cluster = Cluster::single();
     let client = cluster.client();
-    let session = client.session(Duration::from_secs(600)).await.unwrap();
+    let session = client.session(Duration::from_mins(10)).await.unwrap();
     let observer = session.clone();
     let other_handle = session.clone();
 

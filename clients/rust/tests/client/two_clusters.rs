@@ -1,5 +1,6 @@
 //! Tests a client whose endpoints lead to two different clusters.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use tenure_client::{CLUSTER_CHANGED, Client, Error, Options, TWO_CLUSTERS};
@@ -83,7 +84,7 @@ async fn client_moves_to_a_higher_revision_and_never_returns() {
 
     old.proxy.set(Mode::Cut);
     assert_eq!(name(&client).await.unwrap(), "new");
-    assert!(matches!(locked.check(), Err(Error::Lost(text)) if text.contains(&new.id)));
+    assert_matches!(locked.check(), Err(Error::Lost(text)) if text.contains(&new.id));
     assert_eq!(locked.kv().put("name", "stale").await.unwrap_err().reason(), CLUSTER_CHANGED);
     locked.release().await.unwrap();
 

@@ -1,7 +1,5 @@
 //! Tests the syntax of checks, and probes against scripted servers.
 
-#![allow(clippy::unwrap_used)]
-
 use std::sync::Arc;
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
@@ -14,7 +12,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::*;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 async fn listen() -> (TcpListener, u16) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -236,7 +234,7 @@ fn runtime_stops_during_a_lookup() {
     let (report, outcome) = std::sync::mpsc::sync_channel(1);
     let lookup = move || {
         start.send(()).unwrap();
-        report.send(finished.recv_timeout(Duration::from_secs(60))).unwrap();
+        report.send(finished.recv_timeout(Duration::from_mins(1))).unwrap();
     };
 
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();

@@ -5,6 +5,7 @@
 //! The short form omits explorations that take minutes, mainly those in which sessions end.
 //! races.rs covers their paths with few interruptions. TENURE_LONG=1 runs everything.
 
+use std::assert_matches;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::task::Poll;
@@ -316,7 +317,7 @@ fn check_switchover(state: &SystemState, outcome: &TransferEvent, max_expiration
             assert_eq!((old.end(), new.leader.as_ref().unwrap().id.as_str()), (End::SessionExpired, "b"));
         }
         // The session of b has ended, or there was no leader at that moment.
-        Phase::Aborted => assert!(matches!(outcome.reason(), Cause::TargetGone | Cause::NoLeader)),
+        Phase::Aborted => assert_matches!(outcome.reason(), Cause::TargetGone | Cause::NoLeader),
         other => panic!("{other:?} is not a final phase"),
     }
 }

@@ -1,5 +1,7 @@
 //! Tests the writes of a job's record under faults.
 
+use std::assert_matches;
+
 use tenure_proto::job::Record;
 use tenure_proto::tenure::v1::{FinishJobRequest, JobTrigger};
 use tenure_recipes::job::{self, Runner, Slot, Start};
@@ -35,14 +37,14 @@ fn repeated_and_late_calls_write_nothing() {
         let token = fixture.hold(request(1, "a", &[exclusive("job")])).token;
 
         on_write(&fixture, fault);
-        assert!(matches!(start(&fixture, token), Err(Error::Failed(Failure::Unknown(_)))));
+        assert_matches!(start(&fixture, token), Err(Error::Failed(Failure::Unknown(_))));
         assert_eq!(fixture.store.keys(b"once/").len(), usize::from(fault == Fault::ReplyLost));
-        assert!(matches!(start(&fixture, token), Ok(Start::Started(run)) if run.attempt == 1));
+        assert_matches!(start(&fixture, token), Ok(Start::Started(run)) if run.attempt == 1);
 
         on_write(&fixture, fault);
         assert!(finish(&fixture, token, 3).is_err());
         let failed = finish(&fixture, token, 3).unwrap();
-        assert!(matches!(start(&fixture, token), Ok(Start::Skipped { .. })));
+        assert_matches!(start(&fixture, token), Ok(Start::Skipped { .. }));
 
         fixture.release("job", token);
         assert_eq!(finish(&fixture, token, 0), Ok(failed));
@@ -70,8 +72,6 @@ fn only_a_current_exclusive_holder_writes() {
     assert_eq!(reason(start(&fixture, second)), Some(Reason::StaleToken));
 
     let third = fixture.hold(request(3, "d", &[exclusive("job")])).token;
-    assert!(
-        matches!(start(&fixture, third), Ok(Start::Started(run)) if run.attempt == 2 && run.is_failing(false))
-    );
+    assert_matches!(start(&fixture, third), Ok(Start::Started(run)) if run.attempt == 2 && run.is_failing(false));
     assert!(!finish(&fixture, third, 0).unwrap().is_failing(false));
 }

@@ -1,6 +1,7 @@
 //! Failures that other lock services have had. They are listed in
 //! recipes/tests/known-failures.md.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
 
@@ -41,7 +42,7 @@ fn wrongly_expected_record_neither_miscounts_nor_exceeds_the_capacity() {
 
         fixture.store.expect_value(value.clone());
         fixture.hold(request(1, "d", &permit));
-        assert!(matches!(fixture.try_acquire(request(1, "e", &permit)), Ok(Acquired::Busy { .. })));
+        assert_matches!(fixture.try_acquire(request(1, "e", &permit)), Ok(Acquired::Busy { .. }));
 
         fixture.store.expect_value(value);
         assert!(fixture.release("x", tokens[0]));
@@ -84,7 +85,7 @@ fn retried_acquire_creates_exactly_one_entry() {
                     other => panic!("{fault:?} at {step}: {other:?}"),
                 }
                 if let Ok(Acquired::Queued(ticket)) = first {
-                    assert!(matches!(retry, Acquired::Queued(retry) if retry.number == ticket.number));
+                    assert_matches!(retry, Acquired::Queued(retry) if retry.number == ticket.number);
                 }
                 let snapshot = fixture.snapshot("x");
                 snapshot.check("x", true);
@@ -172,7 +173,7 @@ fn spurious_wakeup_grants_nothing() {
 
     fixture.leave("x", 1, "a");
     fixture.tasks.settle();
-    assert!(matches!(waiter.done().unwrap(), Waited::Granted { .. }));
+    assert_matches!(waiter.done().unwrap(), Waited::Granted { .. });
 }
 
 #[test]
@@ -299,13 +300,14 @@ fn abandon_removes_waiter_but_keeps_grant() {
         fixture.run(|store| async move { lock::abandon(&store, &ticket, 0).await.unwrap() })
     };
 
-    assert!(matches!(abandon(ticket), Waited::Gone { .. }));
+    assert_matches!(abandon(ticket), Waited::Gone { .. });
     assert!(fixture.snapshot("x").waiters.is_empty());
 
     let ticket = fixture.queue(request(2, "b", &[exclusive("x")]));
     fixture.leave("x", 1, "a");
-    assert!(
-        matches!(abandon(ticket), Waited::Granted { .. }),
+    assert_matches!(
+        abandon(ticket),
+        Waited::Granted { .. },
         "another call may already have returned the grant"
     );
     assert_eq!(fixture.snapshot("x").holder_ids(), ["b"]);

@@ -10,7 +10,7 @@ use tenure_proto::tenure::v1::{LockGrant, LockHolding, LockMode, LockQueued, Loc
 use tenure_recipes::lock::keys::{Part, part};
 use tenure_recipes::lock::request::admits;
 use tenure_recipes::lock::{self, Acquired, LockRequest, Owner, QueuePlace, Waited};
-use tenure_recipes::{Changes, Error, Failure, Primitives, ROOT, SessionId, Token};
+use tenure_recipes::{Changes, Error, Primitives, ROOT, SessionId, Token};
 
 use crate::support::{Store, TaskHandle, Tasks, run};
 

@@ -1,5 +1,7 @@
 //! A call with a token concerns one grant, and never that of another holder.
 
+use std::assert_matches;
+
 use prost::Message;
 use tenure_proto::etcdserverpb::request_op::Request;
 use tenure_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
@@ -21,7 +23,7 @@ fn assert_no_grant(fixture: &Fixture, token: i64, owner: Option<Owner>) {
         assert!(!lock::request_release(&store, "x", Token(token), owner, &Default::default()).await.unwrap());
         for mode in [LockMode::Exclusive, LockMode::Shared] {
             let converted = lock::convert(&store, "x", Token(token), mode, owner, 0).await.unwrap();
-            assert!(matches!(converted, Converted::NotCurrent { .. }), "{converted:?}");
+            assert_matches!(converted, Converted::NotCurrent { .. });
         }
         assert_eq!(lock::break_grant(&store, "x", Token(token), owner, &at_once).await.unwrap(), None);
         assert_eq!(lock::release(&store, "x", Token(token), owner, 0, 0).await.unwrap(), None);

@@ -1,5 +1,7 @@
 //! Tests the hosts of instances, and their kept drains.
 
+use std::assert_matches;
+
 use tenure_proto::tenure::v1::drain::End;
 use tenure_proto::tenure::v1::set_instance_request::Change;
 use tenure_proto::tenure::v1::{Drain, RegisterRequest, Registration, SetHostDrainRequest};
@@ -120,7 +122,7 @@ fn drains_of_single_services_cannot_use_up_those_for_all() {
     }
 
     let refused = set_drain(&fixture, "a", SERVICE, false);
-    assert!(matches!(refused, Err(Error::Refused(refusal)) if refusal.reason == Reason::Quota));
+    assert_matches!(refused, Err(Error::Refused(refusal)) if refusal.reason == Reason::Quota);
     set_drain(&fixture, "0", SERVICE, false).unwrap();
     set_drain(&fixture, "a", "", false).unwrap();
 }

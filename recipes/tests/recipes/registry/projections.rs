@@ -1,6 +1,7 @@
 //! Projections: the keys in other systems' formats that show registered instances. They must always
 //! agree with the registry.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 use tenure_proto::etcdserverpb::PutRequest;
@@ -207,7 +208,7 @@ fn interrupted_projection_change_is_completed_later() {
             invariants::assert_projections_applied(&fixture.store, &wanted, 0);
             return;
         }
-        assert!(matches!(result, Err(Error::Failed(Failure::Unavailable(_)))));
+        assert_matches!(result, Err(Error::Failed(Failure::Unavailable(_))));
         invariants::check(&fixture.store, 0);
 
         // A repeated call completes the change, and so does a reconciler.

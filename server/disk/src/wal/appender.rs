@@ -109,8 +109,6 @@ impl Appender {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
     use crate::disk::{Disk, Files};
 

@@ -1,6 +1,7 @@
 //! Damaged stores. They are refused with a cause and a remedy, or fail permanently once the damage
 //! is found, but never panic.
 
+use std::assert_matches;
 use std::fs;
 use std::io::Read;
 use std::os::unix::fs::FileExt;
@@ -48,7 +49,7 @@ fn open_error(dir: &Path) -> OpenError {
 fn assert_damaged(dir: &Path, file: &Path) {
     for _ in 0..2 {
         let error = open_error(dir);
-        assert!(matches!(error, OpenError::Rebuildable { .. }), "{error}");
+        assert_matches!(error, OpenError::Rebuildable { .. });
         assert!(error.to_string().contains(file.to_str().unwrap()), "{}: {error}", file.display());
     }
 }
@@ -125,12 +126,13 @@ fn damage_in_synced_journal_requires_a_rebuild() {
     assert_eq!(aside, parent.path().join("store.aside"));
     let store = open(&dir);
     assert_eq!(store.applied(), None);
-    assert!(matches!(Store::set_aside(&dir).unwrap_err(), OpenError::Locked { .. }), "not while it is open");
+    assert_matches!(Store::set_aside(&dir).unwrap_err(), OpenError::Locked { .. }, "not while it is open");
 
     drop(store);
     Store::set_aside(&dir).unwrap();
-    assert!(
-        matches!(Store::open(&aside, options()).map(|store| store.applied()), Ok(None)),
+    assert_matches!(
+        Store::open(&aside, options()).map(|store| store.applied()),
+        Ok(None),
         "only the newest is kept"
     );
 }
@@ -159,7 +161,7 @@ fn truncated_journal_recovers_a_prefix_of_the_writes() {
 #[test]
 fn open_store_is_locked() {
     let (_store, dir) = new_store();
-    assert!(matches!(open_error(dir.path()), OpenError::Locked { .. }));
+    assert_matches!(open_error(dir.path()), OpenError::Locked { .. });
 }
 
 /// If CURRENT is missing or invalid, the store does not guess and removes nothing.
@@ -173,11 +175,11 @@ fn missing_or_invalid_current_file_is_rejected() {
     for invalid in [&b""[..], b"state-0000", b"state-7\n", b"../state-0000\n", b"\xff\xfe\n", b"state-0007\n"]
     {
         fs::write(&current, invalid).unwrap();
-        assert!(matches!(open_error(dir.path()), OpenError::Rebuildable { .. }), "{invalid:?}");
+        assert_matches!(open_error(dir.path()), OpenError::Rebuildable { .. }, "{invalid:?}");
     }
 
     fs::remove_file(&current).unwrap();
-    assert!(matches!(open_error(dir.path()), OpenError::Rebuildable { .. }));
+    assert_matches!(open_error(dir.path()), OpenError::Rebuildable { .. });
 
     fs::write(&current, b"state-0000\n").unwrap();
     assert_eq!(revisions(&open(dir.path())), [1]);

@@ -146,7 +146,7 @@ impl Wake for CountingWaker {
 
 /// Runs a future on this thread until it is ready. Panics if it is not woken for a minute.
 pub fn block_on<F: Future>(future: F) -> F::Output {
-    let deadline = Instant::now() + Duration::from_secs(60);
+    let deadline = Instant::now() + Duration::from_mins(1);
     let waker = Waker::from(CountingWaker::new());
     let mut future = pin!(future);
 
@@ -154,7 +154,7 @@ pub fn block_on<F: Future>(future: F) -> F::Output {
         match future.as_mut().poll(&mut Context::from_waker(&waker)) {
             Poll::Ready(output) => return output,
             Poll::Pending => {
-                thread::park_timeout(Duration::from_secs(60));
+                thread::park_timeout(Duration::from_mins(1));
                 assert!(Instant::now() < deadline, "the future was not woken");
             }
         }

@@ -22,7 +22,7 @@ fn databases(dir: &Path) -> Vec<String> {
 /// Waits until only the databases `names` are left. The old one is removed by its last user, which
 /// may be another thread.
 fn await_databases(dir: &Path, names: &[&str]) {
-    let deadline = Instant::now() + Duration::from_secs(60);
+    let deadline = Instant::now() + Duration::from_mins(1);
     while databases(dir) != names {
         assert!(Instant::now() < deadline, "{:?}", databases(dir));
         thread::yield_now();

@@ -1,5 +1,6 @@
 //! Reclaiming space: the files shrink, and no reader, writer or install notices the copy.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::mpsc::TryRecvError;
 use std::thread;
@@ -30,7 +31,7 @@ fn filled_store() -> (Store, TempDir) {
 }
 
 fn wait_until(condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(60);
+    let deadline = Instant::now() + Duration::from_mins(1);
     while !condition() {
         assert!(Instant::now() < deadline, "the condition was not reached");
         thread::yield_now();
@@ -105,12 +106,12 @@ fn failed_copy_leaves_the_store_usable() {
     let (store, dir) = new_store();
     store.write(vec![put(1)], applied(1)).unwrap();
     let too_large = start_reclaim(&store, 1 << 60).recv().unwrap();
-    assert!(matches!(too_large, Err(ReclaimError::NoSpace { .. })), "{too_large:?}");
+    assert_matches!(too_large, Err(ReclaimError::NoSpace { .. }));
 
     let obstacle = dir.path().join("state-0001");
     std::fs::write(&obstacle, "").unwrap();
     let blocked = start_reclaim(&store, 0).recv().unwrap();
-    assert!(matches!(blocked, Err(ReclaimError::Failed(_))), "{blocked:?}");
+    assert_matches!(blocked, Err(ReclaimError::Failed(_)));
 
     std::fs::remove_file(obstacle).unwrap();
     store.write(vec![put(2)], applied(2)).unwrap();
@@ -125,7 +126,7 @@ fn install_takes_precedence_over_a_copy() {
     wait_until(|| dir.path().join("state-0001").exists());
 
     let mut installer = store.begin_install().unwrap();
-    assert!(matches!(running.recv().unwrap(), Ok(_) | Err(ReclaimError::Interrupted)));
+    assert_matches!(running.recv().unwrap(), Ok(_) | Err(ReclaimError::Interrupted));
     assert_eq!(start_reclaim(&store, 0).recv().unwrap(), Err(ReclaimError::Interrupted));
     installer.record(record_id(7), record(7)).unwrap();
     installer.finish(applied(9)).unwrap();

@@ -1,6 +1,8 @@
 //! Recovery returns exactly what was acknowledged, or refuses the log. The tests cut it at any
 //! place and flip any bit.
 
+use std::assert_matches;
+
 use tenure_disk::{Disk, Loss};
 
 use super::*;
@@ -235,7 +237,7 @@ fn any_flipped_bit_is_harmless_or_refused() {
                     harmless += 1;
                 }
                 Err(error) => {
-                    assert!(matches!(error, OpenError::Damaged { .. }), "{error}");
+                    assert_matches!(error, OpenError::Damaged { .. });
                     assert!(error.to_string().contains(&*path.to_string_lossy()), "{error}");
                     refused += 1;
                 }

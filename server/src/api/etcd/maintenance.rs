@@ -39,7 +39,7 @@ use crate::runtime::simulation;
 /// Maximum number of snapshot chunks that are buffered for a slow receiver.
 const SNAPSHOT_CHUNKS_MAX: usize = 8;
 /// Time after which a snapshot whose client reads nothing is aborted, to release its permit.
-const SNAPSHOT_STALL_MAX: Duration = Duration::from_secs(120);
+const SNAPSHOT_STALL_MAX: Duration = Duration::from_mins(2);
 /// The metadata by which a backup counts only once it is stored.
 const BACKUP_STAGE: &str = "tenure-backup";
 

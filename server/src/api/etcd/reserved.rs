@@ -146,8 +146,6 @@ pub fn merge_responses(parts: Vec<ResponseOp>) -> DeleteRangeResponse {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     fn delete(key: &'static str, range_end: &'static str) -> DeleteRangeRequest {

@@ -35,9 +35,9 @@ use crate::retry::ErrorKind;
 
 /// Maximum number of calls that run on without their callers, and the time that each gets.
 const DETACHED_CALLS_MAX: usize = 1_024;
-const DETACHED_CALL_TIMEOUT: Duration = Duration::from_secs(120);
+const DETACHED_CALL_TIMEOUT: Duration = Duration::from_mins(2);
 /// Time for which further HTTP Basic logins of a user from the same IP address are not logged.
-const LOGIN_INTERVAL: Duration = Duration::from_secs(60);
+const LOGIN_INTERVAL: Duration = Duration::from_mins(1);
 const RECENT_LOGINS_MAX: u64 = 10_000;
 
 pub struct Audit {

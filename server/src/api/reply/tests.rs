@@ -89,7 +89,7 @@ async fn unpolled_response_is_freed_after_a_timeout() {
     let response = budgeted(&budget, || async { Ok(range(10_000, &value)) }).await.unwrap();
     assert!(!value.is_unique());
 
-    tokio::time::sleep(std::time::Duration::from_secs(120)).await;
+    tokio::time::sleep(std::time::Duration::from_mins(2)).await;
     assert!(value.is_unique());
     assert_eq!(receive(response).await.1.code(), tonic::Code::Unavailable);
 }

@@ -1,6 +1,6 @@
 //! Tests of the schedule, with scripted check results.
 
-#![allow(clippy::unwrap_used)]
+use std::assert_matches;
 
 use tenure_proto::tenure::v1::health_check::Question;
 use tenure_proto::tenure::v1::{Endpoint, HealthCheck, Registration};
@@ -76,10 +76,10 @@ fn checks_are_spread_over_the_interval_and_members() {
             assert!(due.len() < 20, "{} at once", due.len());
             for (member, check) in due {
                 *checks_by_member.entry(member).or_insert(0) += 1;
-                assert!(matches!(
+                assert_matches!(
                     schedule.record_result(check, result(Health::Passing), &MEMBERS, now_ms),
                     Next::Report(_)
-                ));
+                );
             }
         }
 
@@ -290,7 +290,7 @@ fn result_is_ignored_after_a_change_of_the_policy() {
     schedule.update(&instance(0, Health::Passing), INTERVAL_MS);
 
     let next = schedule.record_result(outdated, result(Health::Critical), &[1], INTERVAL_MS);
-    assert!(matches!(next, Next::Nothing), "{next:?}");
+    assert_matches!(next, Next::Nothing);
     assert!(schedule.latest("db", &[], INTERVAL_MS, 0).is_empty());
 
     let due = schedule.take_checks(&[1], usize::MAX, 2 * INTERVAL_MS);
@@ -308,7 +308,7 @@ fn check_is_repeated_after_a_change_of_the_endpoint() {
     schedule.update(&moved, INTERVAL_MS);
 
     let next = schedule.record_result(outdated, result(Health::Critical), &[1], INTERVAL_MS);
-    assert!(matches!(next, Next::Nothing), "{next:?}");
+    assert_matches!(next, Next::Nothing);
 
     let due = schedule.take_checks(&[1], usize::MAX, INTERVAL_MS);
     assert_eq!(due.len(), 1);

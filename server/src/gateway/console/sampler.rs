@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::activity::Activity;
 use crate::metrics::Grpc;
 use crate::node::{DatabaseSize, Node};
-use crate::raft::{Consensus, Impairment, View};
+use crate::raft::{Consensus, View};
 use crate::runtime::clock::Clock;
 
 /// Precision of the times of revisions.

@@ -1,7 +1,5 @@
 //! Tests the conversion of JSON requests, also against prost-reflect.
 
-#![allow(clippy::unwrap_used)]
-
 use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage};
 

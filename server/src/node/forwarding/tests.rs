@@ -1,6 +1,4 @@
 //! Tests of `PendingProposals`: when and where proposals are sent, and the outcomes for callers.
-#![allow(clippy::unwrap_used)]
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};

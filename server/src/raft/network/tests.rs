@@ -1,8 +1,7 @@
 //! Messages from peers: valid ones pass unchanged, and invalid ones are refused. A snapshot
 //! replaces the whole state or nothing.
 
-#![allow(clippy::unwrap_used)]
-
+use std::assert_matches;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -228,8 +227,9 @@ async fn silent_request_gets_a_response_only_if_rejected() {
     let responses = ReplicationClient::new(follower.replication()).append(sent).await.unwrap().into_inner();
 
     let outcomes: Vec<_> = responses.map(|response| response.unwrap().outcome.unwrap()).collect().await;
-    assert!(
-        matches!(outcomes[..], [Outcome::Nothing(_), Outcome::Nothing(_), Outcome::Later(_)]),
+    assert_matches!(
+        outcomes[..],
+        [Outcome::Nothing(_), Outcome::Nothing(_), Outcome::Later(_)],
         "{outcomes:?}"
     );
     follower.stop().await;

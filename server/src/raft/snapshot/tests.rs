@@ -1,8 +1,6 @@
 //! A snapshot replaces entries that were cut off before it. These tests check that a member still
 //! starts after a crash between the two steps.
 
-#![allow(clippy::unwrap_used)]
-
 use std::path::Path;
 use std::time::Duration;
 

@@ -1,8 +1,6 @@
 //! Tests with the bytes of real and hostile clients, split in every way that a network may split
 //! them.
 
-#![allow(clippy::unwrap_used)]
-
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::io::AsyncReadExt;

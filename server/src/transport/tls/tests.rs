@@ -1,7 +1,5 @@
 //! Handshakes over pipes.
 
-#![allow(clippy::unwrap_used)]
-
 use std::fs;
 use std::io;
 use std::path::Path;

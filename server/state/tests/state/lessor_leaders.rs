@@ -2,6 +2,7 @@
 //! comment of `lessor.rs` states the bounds. Members apply entries promptly here, so that the
 //! bounds are tight. `lessor_model.rs` checks that no lease ends early.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 
 use proptest::prelude::*;
@@ -158,7 +159,7 @@ impl Cluster {
             self.checkpoint_resets += 1;
             self.checkpoint(epoch, ttl_s);
         }
-        assert!(matches!(self.members[leader].renew(LEASE, now, now), Renewal::Renewed { .. }));
+        assert_matches!(self.members[leader].renew(LEASE, now, now), Renewal::Renewed { .. });
     }
 }
 

@@ -1,5 +1,6 @@
 //! Tests what the RFCs require of a DNS server: sizes, EDNS, negative responses and errors.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 
 use super::*;
@@ -110,7 +111,7 @@ fn parents_of_names_exist_and_negative_responses_have_an_soa() {
 
             let [authority] = &response.name_servers[..] else { panic!("{name}: {response:?}") };
             assert_eq!((authority.name.to_string().as_str(), authority.ttl), ("tenure", 1));
-            assert!(matches!(&authority.rdata, RData::SOA(soa) if soa.minimum == 1));
+            assert_matches!(&authority.rdata, RData::SOA(soa) if soa.minimum == 1);
         }
     }
 }

@@ -17,7 +17,7 @@ use tonic::{Code, Status};
 
 use super::cases::Call;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 /// Time after which a call that may wait for others counts as waiting.
 const PATIENCE: Duration = Duration::from_millis(200);
 

@@ -11,7 +11,7 @@ use super::schema::{examples, resolve, validate};
 use super::sources::{code, literals, read, rust_files};
 use super::{api_page, openapi, reasons};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const JSON: &str = "application/json";
 /// Levels of nested messages whose fields are sent.
 const EXAMPLE_DEPTH: usize = 4;

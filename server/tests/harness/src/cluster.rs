@@ -9,7 +9,7 @@ use tenure_proto::etcdserverpb::{StatusRequest, StatusResponse};
 use super::server::{Launch, Server};
 
 /// Time limit for anything that a healthy cluster does within one or two elections.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Time limit for a status request: a frozen server accepts connections but never responds.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,6 +1,8 @@
 //! Conformance tests for implementations of `Primitives`: in memory, or in a member. To test one,
 //! call [`check_conformance`]. The tests wait for nothing but the store.
 
+use std::assert_matches;
+
 use tenure_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use tenure_proto::etcdserverpb::request_op::Request;
 use tenure_proto::etcdserverpb::response_op::Response;
@@ -153,7 +155,7 @@ async fn invalid_txn_is_rejected_without_effect<P: Primitives>(store: &P) {
 
     let duplicate_key =
         TxnRequest { success: vec![put("n", "1", 0), put("n", "2", 0)], ..TxnRequest::default() };
-    assert!(matches!(store.txn(duplicate_key).await, Err(Failure::Invalid(_))));
+    assert_matches!(store.txn(duplicate_key).await, Err(Failure::Invalid(_)));
 
     let response = run_txn(store, TxnRequest { success: vec![read("n")], ..TxnRequest::default() }).await;
     assert_eq!(values(&response), [Vec::<&str>::new()]);

@@ -6,7 +6,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-const READ_TIMEOUT: Duration = Duration::from_secs(60);
+const READ_TIMEOUT: Duration = Duration::from_mins(1);
 const CLOSED_EARLY: &str = "the server closed the connection without a response";
 
 /// A request. `Display` gives its wire format, for tests that bring their own connection.

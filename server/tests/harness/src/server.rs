@@ -17,8 +17,8 @@ use super::ports::free_port;
 use super::wait::Deadline;
 
 const READY: &str = "ready to serve client requests";
-const START_TIMEOUT: Duration = Duration::from_secs(60);
-const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_mins(1);
+const STOP_TIMEOUT: Duration = Duration::from_mins(1);
 /// Number of bytes of a server's log that a failed test prints.
 const LOG_TAIL_BYTES: usize = 6 * 1024;
 

@@ -64,7 +64,7 @@ const NOTE_TIMEOUT: Duration = Duration::from_secs(1);
 const UNHEALTHY_GRACE: Duration = Duration::from_secs(5);
 /// Further time for a command that was already asked to stop. A server fails its check during an orderly
 /// shutdown too.
-const STOPPING_PATIENCE: Duration = Duration::from_secs(60);
+const STOPPING_PATIENCE: Duration = Duration::from_mins(1);
 const UNHEALTHY: &str = "the health check keeps failing";
 
 #[derive(Args)]

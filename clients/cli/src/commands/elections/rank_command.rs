@@ -85,8 +85,6 @@ async fn read_start(stream: Option<impl AsyncRead + Unpin>) -> io::Result<String
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     #[tokio::test]

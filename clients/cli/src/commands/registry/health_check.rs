@@ -38,7 +38,7 @@ const EXIT_MARKER: &str = "<tenure-exit>";
 /// Number of reasons that are logged for one health before [`LOG_INTERVAL`] applies. A response may
 /// differ each time, for example by a timestamp.
 const LOG_BURST: u32 = 5;
-const LOG_INTERVAL: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_mins(1);
 
 /// Health check flags of `tenure register` and `tenure elect`.
 #[derive(Args)]
@@ -373,13 +373,13 @@ fn script_verdict(output: &str) -> Option<Verdict> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
+    use std::assert_matches;
 
     use super::*;
 
     #[test]
     fn documented_check_syntax_parses() {
-        assert!(matches!(parse_check("tcp"), Ok(Check::Probe(_))));
+        assert_matches!(parse_check("tcp"), Ok(Check::Probe(_)));
         assert_eq!(parse_check("exec:a: b"), Ok(Check::Exec { script: "a: b".into() }));
         for invalid in ["", "http", "http:healthz", "tcp:80", "exec:", "exec: ", "ping"] {
             assert!(parse_check(invalid).is_err(), "{invalid}");

@@ -63,7 +63,7 @@ fn next_field<'a>(input: &mut &'a [u8]) -> Option<(u32, Option<&'a [u8]>)> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
+    use std::assert_matches;
 
     use prost::Message;
     use tenure_proto::etcdserverpb::request_op::Request;
@@ -89,7 +89,7 @@ mod tests {
             ("/tenure.v1.Sessions/Beat", beat.encode_to_vec()),
         ] {
             assert_eq!(check(&message, &input_of(path), 8), Ok(()));
-            assert!(matches!(check(&message, &input_of(path), 7), Err(Fault::TooMany(_))), "{path}");
+            assert_matches!(check(&message, &input_of(path), 7), Err(Fault::TooMany(_)), "{path}");
         }
     }
 

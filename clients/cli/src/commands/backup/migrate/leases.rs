@@ -26,7 +26,7 @@ const CONCURRENCY: usize = 32;
 /// Interval at which the renewal task looks for due leases, and the longest time between two checks
 /// of the same lease.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-const POLL_INTERVAL_MAX: Duration = Duration::from_secs(600);
+const POLL_INTERVAL_MAX: Duration = Duration::from_mins(10);
 /// Time that a renewal waits for the source. It must leave time to renew the shortest lease,
 /// which has 2 s by default.
 const SOURCE_TIMEOUT: Duration = Duration::from_millis(500);

@@ -7,7 +7,7 @@ use tenure_client::Error;
 use crate::output::warn;
 
 /// Time limit for retries while members cannot be reached.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
+const RETRY_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Retries a request while no member responds, for at most `RETRY_TIMEOUT`, so that operators can
 /// restart a member. The request must be idempotent.

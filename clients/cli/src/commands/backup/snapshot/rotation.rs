@@ -20,7 +20,7 @@ use crate::output::{format_bytes, print_line, warn};
 const PARTIAL_PREFIX: &str = ".tenure-backup-";
 const PARTIAL_SUFFIX: &str = ".part";
 /// Time without a write after which a partial file counts as left behind by a killed run.
-const ABANDONED_AFTER: Duration = Duration::from_secs(30 * 60);
+const ABANDONED_AFTER: Duration = Duration::from_mins(30);
 // A run that still receives its backup must not lose its file.
 const _: () = assert!(ABANDONED_AFTER.as_secs() > super::source::IDLE_TIMEOUT.as_secs());
 /// The form of the UTC time in a name, with `0` for each digit.

@@ -17,7 +17,7 @@ use crate::connection::{Endpoints, MemberChannel, waiting_reason};
 use crate::failure::{Failure, Obstacle};
 
 /// Longest pause between two messages of a snapshot before the member counts as unreachable.
-pub const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+pub const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 /// Time after which a member that has not responded, or not completed a read, is tried last.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -29,7 +29,7 @@ pub struct Settling {
 impl Settling {
     /// For a start, which often follows the writing of the template at once.
     pub const AT_START: Settling = Settling { closed: Duration::ZERO, open: Duration::from_secs(10) };
-    pub const LATER: Settling = Settling { closed: Duration::from_secs(1), open: Duration::from_secs(60) };
+    pub const LATER: Settling = Settling { closed: Duration::from_secs(1), open: Duration::from_mins(1) };
 }
 
 /// Waits until the template has settled, and returns its content.

@@ -20,7 +20,7 @@ const FILE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval of reads that detect an outage, through which watches wait silently.
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 /// Interval of unconditional passes. They cover changes without events.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+const REFRESH_INTERVAL: Duration = Duration::from_mins(1);
 /// Pause before a failed watch causes a pass, so that a permanent failure degrades to polling.
 const WATCH_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of watches. Beyond it, a single watch covers all dependencies.

@@ -272,8 +272,6 @@ fn normalize_number(text: String) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     fn parse(text: &str) -> Result<Vec<Planned>, SyntaxError> {

@@ -25,7 +25,7 @@ use crate::connection::plain_endpoint;
 use crate::failure::Failure;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
-const TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_mins(2);
 const RESPONSE_BYTES_MAX: usize = 1 << 30;
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/');
 const INDEX_HEADER: &str = "x-etcd-index";
