@@ -1,9 +1,9 @@
 //! Collects the responses and events that the clients of a script receive.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use tenure_proto::etcdserverpb::Compare;
 use tenure_proto::tenure::v1::Guard;
 
 /// The messages of all clients. Clones share them, so that tasks can add to them.
@@ -11,8 +11,8 @@ use tenure_proto::tenure::v1::Guard;
 pub struct Inbox {
     /// The recipient and the text of each message that has not been printed.
     messages: Rc<RefCell<Vec<(String, String)>>>,
-    /// The guards that clients have received, by token.
-    guards: Rc<RefCell<BTreeMap<i64, Guard>>>,
+    /// The guards that clients have received. Locks that were granted together share a token.
+    guards: Rc<RefCell<Vec<Guard>>>,
 }
 
 impl Inbox {
@@ -25,11 +25,16 @@ impl Inbox {
     }
 
     pub fn keep_guard(&self, guard: Option<&Guard>) {
-        self.guards.borrow_mut().extend(guard.map(|guard| (guard.token, guard.clone())));
+        self.guards.borrow_mut().extend(guard.cloned());
     }
 
-    pub fn guard(&self, token: i64) -> Option<Guard> {
-        self.guards.borrow().get(&token).cloned()
+    /// Returns the condition of the guard for the lock or election `name`.
+    pub fn guard(&self, name: &str, token: i64) -> Option<Compare> {
+        let guards = self.guards.borrow();
+        let with_token = guards.iter().filter(|guard| guard.token == token);
+        with_token
+            .filter_map(|guard| guard.compare.clone())
+            .find(|compare| compare.key.split(|byte| *byte == b'/').nth(3) == Some(name.as_bytes()))
     }
 }
 

@@ -169,8 +169,7 @@ impl Script {
     pub fn write(&self, client: &Client, args: &mut Args) -> Result<String> {
         let name = args.string()?;
         let token = self.token(&client.name, &name, args)?;
-        let compare =
-            self.inbox.guard(token).and_then(|guard| guard.compare).ok_or("no guard was received")?;
+        let compare = self.inbox.guard(&name, token).ok_or("no guard was received")?;
 
         let response =
             complete(self.store.txn(TxnRequest { compare: vec![compare], ..TxnRequest::default() }))?;
