@@ -50,7 +50,7 @@ pub async fn inspect<P: Primitives>(primitives: &P, name: &str, limit: i64) -> R
     }
     let mut found = reads.run(primitives, freshness).await?;
     let policy = decode_policy(found.take_one().as_ref())?;
-    let waiters = found.take().iter().map(|kv| decode_waiter(kv)).collect::<Result<_, _>>()?;
+    let waiters = found.take().iter().map(decode_waiter).collect::<Result<_, _>>()?;
 
     let mut lock = summarize_record(primitives, name, &stored.record).await?;
     let mut holders = read_holders(primitives, name, &stored.record, limit, freshness).await?;

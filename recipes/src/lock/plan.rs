@@ -531,7 +531,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
     ) -> Result<(Vec<QueueEntry>, bool), Failure> {
         let keys = Keys::new(name);
         let found = read_waiters(self.primitives, &keys, queue_start, limit as i64 + 1, freshness).await?;
-        let entries = found.iter().take(limit).map(|kv| QueueEntry::decode(kv));
+        let entries = found.iter().take(limit).map(QueueEntry::decode);
         Ok((entries.collect::<Result<_, _>>()?, found.len() > limit))
     }
 

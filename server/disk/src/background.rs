@@ -89,6 +89,8 @@ fn lower_priority(thread: Option<Pid>) -> io::Result<()> {
 
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
+    #![allow(clippy::unwrap_used)]
+
     use std::sync::{Arc, Barrier, mpsc};
 
     use super::*;

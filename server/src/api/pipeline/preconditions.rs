@@ -143,8 +143,9 @@ mod tests {
     #[test]
     fn learner_admits_only_the_listed_methods() {
         let served = |serializable| served_methods(true, &HeaderMap::new(), serializable);
-        assert_eq!(served(false), "AuthStatus Authenticate Defragment List Run Snapshot Status");
-        assert_eq!(served(true), "AuthStatus Authenticate Defragment List Range Run Snapshot Status");
+        // The services Maintenance and Problems each have a `Status`.
+        assert_eq!(served(false), "AuthStatus Authenticate Defragment List Run Snapshot Status Status");
+        assert_eq!(served(true), "AuthStatus Authenticate Defragment List Range Run Snapshot Status Status");
     }
 
     #[test]
@@ -163,7 +164,7 @@ mod tests {
     #[test]
     fn call_that_requires_a_leader_fails_without_one() {
         let metadata = HeaderMap::from_iter([(HAS_LEADER.clone(), "true".parse().unwrap())]);
-        assert_eq!(served_methods(false, &metadata, true), "AuthStatus Run");
+        assert_eq!(served_methods(false, &metadata, true), "AuthStatus Run Status");
         assert!(served_methods(false, &HeaderMap::new(), true).contains("Put"));
     }
 }

@@ -462,7 +462,7 @@ async fn find(store: &LocalStore, id: SessionId) -> Result<GetSessionResponse, F
     let recorded = session::get(store, id).await?;
     let session = recorded.unwrap_or(Session { id: id.0, ttl: lease.granted_s, ..Session::default() });
     let keys = lease.keys.into_iter();
-    let belongings = keys.filter_map(|key| session::belonging(key)).collect();
+    let belongings = keys.filter_map(session::belonging).collect();
     Ok(GetSessionResponse {
         session: Some(session),
         remaining: lease.remaining_s,
