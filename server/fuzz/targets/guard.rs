@@ -4,7 +4,7 @@
 
 use tenure_fuzz::{test_literals, within_memory, write_seeds};
 use tenure_proto::etcdserverpb::compare::TargetUnion;
-use tenure_recipes::{guard, Token};
+use tenure_recipes::{Token, guard};
 
 libfuzzer_sys::fuzz_target!(
     init: {
