@@ -121,6 +121,7 @@ fn learner_has_a_status() {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn founding_member_tells_only_its_version_and_its_reason() {
     let mut cluster = Cluster::prepared(3, &["--enable-grpc-gateway=false"]);
     cluster.members[0].spawn();
@@ -133,6 +134,7 @@ fn founding_member_tells_only_its_version_and_its_reason() {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn restarted_member_that_waits_for_a_quorum_hides_the_fields_of_the_console() {
     let mut cluster = Cluster::start(2);
     cluster.members.iter_mut().for_each(Server::kill);

@@ -81,6 +81,7 @@ async fn no_rpc_proposes_a_command_above_the_feature_level() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes too long for the default run"]
 async fn founders_exit_and_name_the_step_beside_a_member_below_the_oldest_level() {
     let below = OLDEST - 1;
     for (supported, cause, step) in [

@@ -236,14 +236,16 @@ fn pages_lie_in_the_folder_of_their_section_of_the_index() {
 #[test]
 fn messages_and_comments_name_pages_that_exist() {
     let mut violations = Violations::new("write the page's current path");
-    for file in sources() {
-        for (line, text) in numbered(&file.text) {
+    let rules = read("grafana/rules.yml");
+    let files = sources().iter().map(|file| (file.path.as_str(), &file.text));
+    for (file, content) in files.chain([("grafana/rules.yml", &rules)]) {
+        for (line, text) in numbered(content) {
             let words =
                 text.split(|character: char| !character.is_alphanumeric() && !"/.-".contains(character));
             let paths = words.map(|word| word.trim_end_matches('.'));
             for path in paths.filter(|word| word.starts_with("docs/") && word.ends_with(".md")) {
                 if !root().join(path).exists() {
-                    violations.add(&file.path, line, &format!("{path} does not exist"));
+                    violations.add(file, line, &format!("{path} does not exist"));
                 }
             }
         }

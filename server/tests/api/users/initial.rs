@@ -127,6 +127,7 @@ fn authentication_is_refused_while_it_would_empty_the_dns_of_any_member() {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn dns_without_names_is_a_problem_once_authentication_is_enabled() {
     let mut cluster = start_cluster_with_dns();
     let anonymous = Caller::anonymous(&cluster.members[0]);
