@@ -10,7 +10,7 @@ const { loadServices, serviceCondition } = await import("../../console/lib/regis
 
 const cluster = new Cluster(process.argv[2]);
 const end = new AbortController();
-cluster.isLeaderless = (await cluster.document("status", end.signal)).leader === null;
+cluster.isLeaderless = !(await cluster.document("status", end.signal)).leader;
 await followProblems(cluster, end.signal);
 const { items } = await loadServices({ cluster, permissions: new Permissions() }, end.signal);
 end.abort();
