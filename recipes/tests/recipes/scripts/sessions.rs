@@ -20,7 +20,7 @@ pub struct Session {
     pub name: String,
     pub id: i64,
     pub is_renewed: bool,
-    /// Whether a task follows the session's reports.
+    /// True while a task follows the session's reports.
     is_followed: bool,
 }
 
