@@ -73,7 +73,9 @@ async fn next_leader(observer: &mut tenure_client::Observer) -> String {
 #[ignore = "needs pg_virtualenv of Debian's postgresql-common"]
 async fn stale_holder_is_fenced_by_postgresql_and_tenure() {
     let server = Server::start();
+    // Without `-t`, root uses the system's folders, where an interrupted run leaves its cluster behind.
     let output = Command::new("pg_virtualenv")
+        .arg("-t")
         .arg(env!("CARGO_BIN_EXE_fenced_lock"))
         .env("TENURE_ENDPOINTS", server.endpoint())
         .output()
