@@ -2,7 +2,9 @@ package tenure
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"log/slog"
 	"time"
 )
 
@@ -17,6 +19,17 @@ const (
 	// noteMax is the maximum length of a note about a check's result, in characters.
 	noteMax = 200
 )
+
+var errCheckTimeout = fmt.Errorf("no response in %v", checkTimeout)
+
+// describeFailedCheck returns the note about a check's error. Every reader of the service sees it,
+// so it has only the error's type: the text may contain a secret.
+func describeFailedCheck(err error) string {
+	if errors.Is(err, errCheckTimeout) {
+		return errCheckTimeout.Error()
+	}
+	return fmt.Sprintf("the check failed: %T", err)
+}
 
 // check calls a function again and again until the context ends, and reports changes of the
 // instance's health and of the reason for a failure. A call that hangs is not repeated before it has ended.
@@ -42,7 +55,7 @@ func (r *Registered) check(ctx context.Context, ask func(context.Context) error,
 		case err = <-ended:
 			isRunning = false
 		case <-time.After(checkTimeout):
-			err = fmt.Errorf("no response in %v", checkTimeout)
+			err = errCheckTimeout
 		case <-ctx.Done():
 		}
 		if ctx.Err() != nil {
@@ -53,12 +66,15 @@ func (r *Registered) check(ctx context.Context, ask func(context.Context) error,
 			failures = 0
 		} else {
 			failures++
-			health, note = Critical, err.Error()
+			health, note = Critical, describeFailedCheck(err)
 		}
 		isConfirmed := failures == 0 || failures >= checkFailures
 		if isConfirmed && (health != reported || note != reportedNote) {
 			reported, reportedNote = health, note
 			r.SetHealth(health, string([]rune(note)[:min(noteMax, len([]rune(note)))]))
+			if err != nil {
+				r.client.log(slog.LevelWarn, "health check failed", "error", err)
+			}
 		}
 		if !sleep(ctx, next.until()) {
 			return

@@ -217,6 +217,21 @@ func TestHealthCheckSurvivesAPanic(t *testing.T) {
 	eventually(t, "the instance passes", func() bool { return len(instances.All()) == 1 })
 }
 
+func TestFailedCheckPublishesOnlyTheTypeOfItsError(t *testing.T) {
+	notes := make(chan string, 100)
+	record := intercept("Registry/Beat", func(call exchange) error {
+		if note := call.in.(*wire.HeartbeatRequest).GetHeartbeats()[0].GetNote(); note != "" {
+			notes <- note
+		}
+		return call.pass()
+	})
+	check := func(context.Context) error { return errors.New("postgres://app:made-up@db") }
+	_, err := connect(t, start(t).endpoint, record).Register(t.Context(), tenure.Instance{Service: "web", CheckEvery: 10 * time.Millisecond, Check: check})
+	must(t, err)
+
+	equal(t, next(t, notes), "the check failed: *errors.errorString")
+}
+
 func TestRepeatedRegistrationSetsTheHeartbeatInterval(t *testing.T) {
 	var registrations atomic.Int32
 	shorten := intercept("Registry/Register", func(call exchange) error {

@@ -44,7 +44,7 @@ def test_instance_is_routable_while_its_check_passes():
 
 
 @pytest.mark.parametrize("is_wrapped", [False, True])
-def test_a_check_may_be_a_coroutine(is_wrapped):
+def test_a_check_may_be_a_coroutine_and_its_message_is_only_logged(is_wrapped, caplog):
     async def ping():
         await asyncio.sleep(0)
         raise ValueError("no database")
@@ -53,7 +53,8 @@ def test_a_check_may_be_a_coroutine(is_wrapped):
         told = asyncio.Queue()
         check = Check((lambda: ping()) if is_wrapped else ping, every=0.01, timeout=2, failures=2)
         task = asyncio.create_task(check.run(lambda *news: told.put_nowait(news)))
-        assert await told.get() == ("critical", "no database")
+        assert await told.get() == ("critical", "the check failed: ValueError")
+        assert "no database" in caplog.text
         task.cancel()
 
     asyncio.run(run())

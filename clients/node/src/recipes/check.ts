@@ -2,13 +2,12 @@
 
 import { now } from "../clock.js";
 import { join, type Latch, waitAny } from "../latch.js";
-import { describe } from "../text.js";
 import * as validate from "../validate.js";
 
 export interface CheckOptions {
   /**
    * Fails if it throws, times out, or returns `false` or a response whose `ok` is false. The instance gets
-   * no traffic before it passes.
+   * no traffic before it passes. Readers of the service see the type of an error. Its message is only logged.
    */
   check?: (signal: AbortSignal) => unknown;
   /** Default: 5 s. */
@@ -17,6 +16,12 @@ export interface CheckOptions {
   checkTimeoutMs?: number;
   /** Failures in a row after which the instance is critical. Default: 3. */
   checkFailures?: number;
+}
+
+/** Why a check has failed, or an empty text. `error` is what it threw, which may contain a secret. */
+interface Outcome {
+  failure: string;
+  error?: unknown;
 }
 
 /** @internal */
@@ -33,31 +38,41 @@ export class Check {
     this.#failuresMax = validate.integer("checkFailures", options.checkFailures ?? 3, 1);
   }
 
-  /** Checks until `ended`, and reports each change: the reason of a failure, or an empty text. */
-  async run(ended: Latch, report: (failure: string) => void): Promise<void> {
+  /** Checks until `ended`, and reports each change. */
+  async run(ended: Latch, report: (outcome: Outcome) => void): Promise<void> {
     let failures = 0;
     let reported: string | undefined;
 
     while (!ended.isSet) {
       const began = now();
-      const failure = await this.#ask(ended);
+      const outcome = await this.#ask(ended);
+      const { failure } = outcome;
       failures = failure ? failures + 1 : 0;
       if (failure !== reported && (!failure || failures >= this.#failuresMax)) {
         reported = failure;
-        report(failure);
+        report(outcome);
       }
       await waitAny([ended], began + this.#everyMs - now());
     }
   }
 
-  async #ask(ended: Latch): Promise<string> {
+  async #ask(ended: Latch): Promise<Outcome> {
     const controller = new AbortController();
-    const result = Promise.resolve(controller.signal).then(this.#check).then(failureOf, describe);
+    const result = Promise.resolve(controller.signal)
+      .then(this.#check)
+      .then(
+        (value): Outcome => ({ failure: failureOf(value) }),
+        (error: unknown): Outcome => ({ failure: `the check failed: ${typeOf(error)}`, error }),
+      );
 
-    const failure = await join(result, [ended], this.#timeoutMs).catch(() => undefined);
-    if (failure === undefined) controller.abort();
-    return failure ?? `no response in ${this.#timeoutMs} ms`;
+    const outcome = await join(result, [ended], this.#timeoutMs).catch(() => undefined);
+    if (outcome === undefined) controller.abort();
+    return outcome ?? { failure: `no response in ${this.#timeoutMs} ms` };
   }
+}
+
+function typeOf(error: unknown): string {
+  return error instanceof Error ? error.constructor.name : typeof error;
 }
 
 /** Returns why the result of a check is a failure, or an empty text. */

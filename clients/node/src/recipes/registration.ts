@@ -145,9 +145,10 @@ export class Registration implements AsyncDisposable {
     );
     inBackground(() => {
       void this.#keepRegistered();
-      void this.#check?.run(this.#ended, (failure) =>
-        this.setHealth(failure ? "critical" : "passing", failure),
-      );
+      void this.#check?.run(this.#ended, ({ failure, error }) => {
+        this.setHealth(failure ? "critical" : "passing", failure);
+        if (error !== undefined) this.#cluster.settings.warn("a health check failed", error);
+      });
     });
   }
 

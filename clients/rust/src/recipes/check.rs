@@ -14,7 +14,8 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 /// Maximum length of a note about a check's result, in characters.
 const NOTE_MAX: usize = 200;
 
-/// Result of a check. It can be made from a `Result`, whose error stands for critical.
+/// Result of a check. It can be made from a `Result`, whose error stands for critical. Every reader of
+/// the service sees the note, so that has only the error's type, and its text is logged.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CheckResult {
     pub health: Health,
@@ -25,8 +26,17 @@ impl<E: Display> From<Result<(), E>> for CheckResult {
     fn from(result: Result<(), E>) -> CheckResult {
         match result {
             Ok(()) => CheckResult { health: Health::Passing, note: String::new() },
-            Err(error) => CheckResult { health: Health::Critical, note: error.to_string() },
+            Err(error) => {
+                tracing::info!("a health check failed: {error}");
+                CheckResult::critical(format!("the check failed: {}", std::any::type_name::<E>()))
+            }
         }
+    }
+}
+
+impl CheckResult {
+    fn critical(note: impl Into<String>) -> CheckResult {
+        CheckResult { health: Health::Critical, note: note.into() }
     }
 }
 
@@ -89,8 +99,8 @@ impl Check {
             let probe = AssertUnwindSafe(async { (self.probe)().await }).catch_unwind();
             let result: CheckResult = match timeout(self.times.timeout, probe).await {
                 Ok(Ok(result)) => result,
-                Ok(Err(_panic)) => Err("the check panicked").into(),
-                Err(_elapsed) => Err(format!("timed out after {:?}", self.times.timeout)).into(),
+                Ok(Err(_panic)) => CheckResult::critical("the check panicked"),
+                Err(_elapsed) => CheckResult::critical(format!("timed out after {:?}", self.times.timeout)),
             };
 
             let counts = is_regular || result.health == Health::Passing;
@@ -159,7 +169,7 @@ mod tests {
     #[test]
     fn flapping_target_is_reported_only_after_repeated_failures() {
         let mut tracker = HealthTracker::new(3);
-        let failing = || CheckResult::from(Err("x".repeat(500)));
+        let failing = || CheckResult::critical("x".repeat(500));
         let results = [
             failing(),
             passing(),
@@ -189,7 +199,11 @@ mod tests {
             .next();
         assert_eq!(note.unwrap().note.len(), NOTE_MAX);
 
-        let other_reason = CheckResult::from(Err("404"));
+        let other_reason = CheckResult::from(Err(std::io::Error::other("postgres://app:made-up@db")));
+        assert_eq!(
+            other_reason.note,
+            format!("the check failed: {}", std::any::type_name::<std::io::Error>())
+        );
         assert_eq!(tracker.record(other_reason.clone()), Some(other_reason));
     }
 
@@ -224,7 +238,7 @@ mod tests {
         let task = tokio::spawn(check.run(move |result| sender.try_send(result).unwrap()));
 
         assert_eq!(results.recv().await.unwrap().health, Health::Starting);
-        assert_eq!(results.recv().await.unwrap(), Err("timed out after 2s").into());
+        assert_eq!(results.recv().await.unwrap(), CheckResult::critical("timed out after 2s"));
         assert_eq!(results.recv().await.unwrap(), passing());
         assert_eq!(calls.load(std::sync::atomic::Ordering::Relaxed), 4);
         task.abort();

@@ -16,7 +16,6 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::excerpt::excerpt;
 use crate::{BoxError, RESPONSE_BYTES_MAX, Target, Verdict, format_authority, strip_brackets, tls};
 
 /// Maximum time to wait for the rest of a response after its status.
@@ -31,12 +30,8 @@ pub(crate) async fn probe(
     target: &Target<'_>,
     mut report: impl FnMut(Verdict),
 ) -> Result<(), BoxError> {
-    if !path.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return Err(format!("the path {path:?} contains characters that must be percent-encoded").into());
-    }
-
     let request = build_request(check, path, &format_authority(target.name, target.port))?;
-    let report_status = |status, body: &[u8]| report(to_verdict(check, path, status, body));
+    let report_status = |status, body: &[u8]| report(to_verdict(path, status, body));
     let stream = TcpStream::connect(&target.addresses[..]).await?;
     let Some(settings) = &check.tls else { return exchange(stream, request, report_status).await };
 
@@ -67,17 +62,14 @@ fn build_request(
 }
 
 /// Maps a status to a verdict: 2xx is passing, 429 is a warning, and anything else is critical.
-fn to_verdict(check: &HealthCheck, path: &str, status: StatusCode, body: &[u8]) -> Verdict {
+fn to_verdict(path: &str, status: StatusCode, body: &[u8]) -> Verdict {
     // Every consumer of the service can read the reason, and a query may contain a token.
-    let (path, query) = path.split_once('?').unwrap_or((path, ""));
-    let reason = || match excerpt(body, check, query) {
-        Some(text) => format!("GET {path}: {status}: {text}"),
-        None => format!("GET {path}: {status}"),
-    };
+    let path = path.split_once('?').map_or(path, |(path, _)| path);
+    let failure = || Verdict::critical(format!("GET {path}: {status}")).with_detail(body);
     match status.as_u16() {
         200..300 => Verdict::PASSING,
-        429 => Verdict { health: Health::Warning, reason: reason() },
-        _ => Verdict::critical(reason()),
+        429 => Verdict { health: Health::Warning, ..failure() },
+        _ => failure(),
     }
 }
 

@@ -1,7 +1,6 @@
 //! Checks the health of an application at its address. The members use this for remote instances,
 //! and `tenure register` for the instances that it keeps registered.
 
-mod excerpt;
 mod http;
 mod syntax;
 mod tls;
@@ -22,10 +21,12 @@ use tenure_proto::tenure::v1::{Health, HealthCheck};
 use tokio::net::TcpStream;
 use tonic::transport::Endpoint;
 
-pub use syntax::{format_probe, parse};
+pub use syntax::{format_probe, parse, validate_path};
 
 /// Maximum number of bytes read from an HTTP or gRPC response.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
+/// Maximum length of [`Verdict::detail`].
+const DETAIL_CHARS_MAX: usize = 200;
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
@@ -33,14 +34,26 @@ type BoxError = Box<dyn Error + Send + Sync>;
 #[derive(Clone, Debug, PartialEq)]
 pub struct Verdict {
     pub health: Health,
+    /// Every reader of the service sees this, so it must not quote the instance.
     pub reason: String,
+    /// The start of the instance's response, which may contain secrets. Only for the instance's own log.
+    pub detail: String,
 }
 
 impl Verdict {
-    pub const PASSING: Verdict = Verdict { health: Health::Passing, reason: String::new() };
+    pub const PASSING: Verdict =
+        Verdict { health: Health::Passing, reason: String::new(), detail: String::new() };
 
     pub fn critical(reason: impl fmt::Display) -> Verdict {
-        Verdict { health: Health::Critical, reason: reason.to_string() }
+        Verdict { health: Health::Critical, reason: reason.to_string(), detail: String::new() }
+    }
+
+    /// Adds the start of a response as one line, unless it is binary.
+    fn with_detail(self, response: &[u8]) -> Verdict {
+        let text = String::from_utf8_lossy(if response.contains(&0) { b"" } else { response });
+        let words = text.split(|character: char| character.is_whitespace() || character.is_control());
+        let line = words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ");
+        Verdict { detail: line.chars().take(DETAIL_CHARS_MAX).collect(), ..self }
     }
 
     pub fn timed_out(timeout: Duration) -> Verdict {
@@ -154,7 +167,15 @@ async fn probe_grpc(target: &Target<'_>, service: &str) -> Result<Verdict, BoxEr
 
         let mut client = HealthClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
         let request = HealthCheckRequest { service: service.to_owned() };
-        let response = client.check(request).await?.into_inner();
+        let response = match client.check(request).await {
+            Ok(response) => response.into_inner(),
+            // An error without a source is the instance's own, and so is its message.
+            Err(status) if status.source().is_none() => {
+                let verdict = Verdict::critical(format!("gRPC health: {:?}", status.code()));
+                return Ok(verdict.with_detail(status.message().as_bytes()));
+            }
+            Err(status) => return Err(status.into()),
+        };
         return Ok(match response.status() {
             ServingStatus::Serving => Verdict::PASSING,
             status => Verdict::critical(format!("gRPC health: {}", status.as_str_name())),

@@ -3,6 +3,7 @@
 use tenure_proto::tenure::v1::HealthCheck;
 use tenure_proto::tenure::v1::health_check::{Question, Tls};
 use tonic::codegen::http::Uri;
+use tonic::codegen::http::uri::PathAndQuery;
 
 use crate::{format_authority, strip_brackets};
 
@@ -31,7 +32,20 @@ pub fn parse(text: &str) -> Result<HealthCheck, String> {
         "grpc" => Question::Grpc(subject),
         _ => return Err(EXPECTED.to_owned()),
     });
+    validate_path(&check)?;
     Ok(check)
+}
+
+/// Fails if the check has a path that cannot be sent in a request.
+pub fn validate_path(check: &HealthCheck) -> Result<(), String> {
+    match &check.question {
+        // The error does not quote the path, whose query may contain a token.
+        Some(Question::Http(path)) if !path.is_ascii() || path.parse::<PathAndQuery>().is_err() => {
+            Err("the health check's path has a character that must be percent-encoded, such as a space, `<` or `\"`"
+                .to_owned())
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Returns the path and query of an HTTP URL. For other schemes, returns the path without its

@@ -83,23 +83,30 @@ async fn http_status_determines_health_without_redirects() {
 }
 
 #[tokio::test]
-async fn failure_shows_the_start_of_the_body_without_secrets() {
-    let mut check = parse("http:/ready?full=1&key=sesame").unwrap();
-    check.headers.insert("Authorization".into(), "Bearer hunter2".into());
+async fn failure_has_only_the_status_in_its_reason_and_the_body_in_its_detail() {
+    let check = parse("http:/ready?key=sesame").unwrap();
     let long = format!("\r\n{}", "é".repeat(5_000));
-    let shortened = format!(": {}...", "é".repeat(120));
+    let shortened = "é".repeat(200);
 
-    for (rest, expected) in [
-        ("\r\n db:\r\n\t\x1bdown\n", ": db: down"),
-        ("Transfer-Encoding: chunked\r\n\r\n4\r\ndb: \r\n4\r\ndown\r\n0\r\n\r\n", ": db: down"),
-        ("Transfer-Encoding: chunked\r\n\r\nffffffffffffffff\r\ncut", ": cut"),
-        ("\r\nhunter2 may not GET ?full=1&key=sesame", ": * may not GET ?full=1&key=*"),
+    for (rest, detail) in [
+        ("\r\n db:\r\n\t\x1bdown\n", "db: down"),
+        ("Transfer-Encoding: chunked\r\n\r\n4\r\ndb: \r\n4\r\ndown\r\n0\r\n\r\n", "db: down"),
+        ("Transfer-Encoding: chunked\r\n\r\nffffffffffffffff\r\ncut", "cut"),
         ("\r\nPK\0\0", ""),
         (&long, &shortened),
     ] {
         let (verdict, _) = exchange(&check, &format!("HTTP/1.1 103 X\r\n\r\nHTTP/1.1 503 X\r\n{rest}")).await;
-        assert_eq!(verdict, Verdict::critical(format!("GET /ready: 503 Service Unavailable{expected}")));
+        let expected = Verdict::critical("GET /ready: 503 Service Unavailable");
+        assert_eq!(verdict, Verdict { detail: detail.to_owned(), ..expected });
     }
+}
+
+#[test]
+fn path_that_cannot_be_sent_is_refused_when_it_is_given() {
+    for text in ["http:/a?q=\"x\"", "http:/a?q=<", "http:/a`b", "http:/a b", "http:/é"] {
+        assert!(parse(text).unwrap_err().contains("percent-encoded"), "{text}");
+    }
+    assert!(parse("http:/a%20b?q=%22x%22&f={x}").is_ok());
 }
 
 #[tokio::test]

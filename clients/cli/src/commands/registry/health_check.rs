@@ -304,7 +304,8 @@ impl LoggedCheck {
                 }
                 _ => format!("the health check of {name} fails: {}", verdict.reason),
             };
-            warn(&message);
+            let separator = if verdict.detail.is_empty() { "" } else { ": " };
+            warn(&format!("{message}{separator}{}", verdict.detail));
         }
         CheckResult { health: verdict.health, note: verdict.reason }
     }
@@ -366,7 +367,7 @@ fn script_verdict(output: &str) -> Option<Verdict> {
 
     Some(match code {
         "0" => Verdict::PASSING,
-        "1" => Verdict { health: Health::Warning, reason },
+        "1" => Verdict { health: Health::Warning, ..Verdict::critical(reason) },
         _ => Verdict::critical(reason),
     })
 }
@@ -400,7 +401,7 @@ mod tests {
     async fn script_exit_code_and_output_set_the_health() {
         let verdict = async |script: &str| run_script(script).await.unwrap();
         assert_eq!(verdict("exit 0").await, Verdict::PASSING);
-        let warning = Verdict { health: Health::Warning, reason: "disk 91 %".into() };
+        let warning = Verdict { health: Health::Warning, ..Verdict::critical("disk 91 %") };
         assert_eq!(verdict("echo checking; echo 'disk 91 %' >&2; exit 1").await, warning);
         assert_eq!(verdict("sleep 600 & exit 0").await, Verdict::PASSING);
         assert_eq!(verdict("exit 7").await, Verdict::critical("exit code 7"));

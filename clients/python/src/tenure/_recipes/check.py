@@ -5,6 +5,7 @@ from collections.abc import Callable
 from typing import Any
 
 from .. import _clock
+from .._callbacks import log
 from .._clock import Duration
 from .._latch import Interrupted
 from .._worker import Worker
@@ -16,7 +17,8 @@ _NOTE_MAX = 200
 class Check:
     """A function that is called every so often, and says whether the instance is well.
 
-    It passes if it returns. If it raises an exception or returns `False`, it fails.
+    It passes if it returns. If it raises an exception or returns `False`, it fails. Every reader of
+    the service sees the exception's type. Its message may contain a secret, and is only logged.
     """
 
     def __init__(
@@ -34,22 +36,24 @@ class Check:
         try:
             while True:
                 began = _clock.now()
-                note = await self._ask()
+                note, detail = await self._ask()
                 failed = failed + 1 if note else 0
                 health = "critical" if note else "passing"
                 if (health, note) != reported and (not failed or failed >= self._failures):
                     reported = health, note
                     report(health, note[:_NOTE_MAX])
+                    if detail:
+                        log.warning("%s: %s", note, detail)
                 await asyncio.sleep(max(began + self._every - _clock.now(), 0.001))
         finally:
             self._worker.rest()
 
-    async def _ask(self) -> str:
-        """Return why the check failed, or nothing if it passed."""
+    async def _ask(self) -> tuple[str, str]:
+        """Return why the check failed and the exception's message, or empty texts if it passed."""
         try:
             result = await self._worker.call(self._function, self._timeout)
         except Interrupted:
-            return f"no response in {self._timeout:g} s"
+            return f"no response in {self._timeout:g} s", ""
         except Exception as error:
-            return str(error) or type(error).__name__
-        return "the check returned False" if result is False else ""
+            return f"the check failed: {type(error).__name__}", str(error)
+        return "the check returned False" if result is False else "", ""
