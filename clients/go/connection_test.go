@@ -262,6 +262,22 @@ func TestCAImpliesTLSAndCertificatesAreReloaded(t *testing.T) {
 	put(t, db, "k", "2")
 }
 
+func TestCAFileMayBeJoinedWithoutANewline(t *testing.T) {
+	server := newServer(t)
+	var joined, files string
+	for _, name := range []string{"old", "new"} {
+		files = filepath.Join(server.directory, name)
+		server.cli("secure", "--hosts", "m=127.0.0.1", "--out", files)
+		ca, err := os.ReadFile(files + "/ca.crt")
+		must(t, err)
+		joined += strings.TrimSpace(string(ca))
+	}
+	must(t, os.WriteFile(files+"/joined.crt", []byte(joined), 0o600))
+	server.run("https", "--cert-file="+files+"/m/server.crt", "--key-file="+files+"/m/server.key")
+
+	put(t, connect(t, server.endpoint, tenure.TLSFiles(files+"/joined.crt", "", "")), "k", "1")
+}
+
 func TestLockSurvivesTheRenewalOfItsCertificate(t *testing.T) {
 	server := newServer(t)
 	old := filepath.Join(server.directory, "old")

@@ -183,7 +183,9 @@ func (f tlsFiles) load() (*tls.Config, error) {
 // readPEM reads a file without the byte order mark that some editors add.
 func readPEM(path string) ([]byte, error) {
 	text, err := os.ReadFile(path)
-	return bytes.TrimPrefix(text, []byte("\ufeff")), err
+	// Files that were joined can have a byte-order mark or lack a newline between their sections.
+	text = bytes.ReplaceAll(text, []byte("\ufeff"), nil)
+	return bytes.ReplaceAll(text, []byte("----------BEGIN"), []byte("-----\n-----BEGIN")), err
 }
 
 // reloadingTLS reads its files again for each handshake.

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
 import dns from "node:dns/promises";
-import { copyFileSync } from "node:fs";
+import { copyFileSync, readFileSync, writeFileSync } from "node:fs";
 import { createInterface } from "node:readline";
 import { test, type TestContext } from "node:test";
 
@@ -53,6 +53,10 @@ test("TLS verifies the endpoint's name, fails at once, and reloads changed files
     await certify(`${home}/${name}`, `${home}/${name}-ca`);
   }
   const good = { caFile: `${home}/good-ca.pem`, certFile: `${home}/good.pem`, keyFile: `${home}/good.key` };
+  // The CA that matters follows another one without a newline.
+  await certify(`${home}/unrelated-ca`);
+  const authorities = [`${home}/unrelated-ca.pem`, good.caFile].map((path) => readFileSync(path, "utf8").trimEnd());
+  writeFileSync(good.caFile, authorities.join(""));
   const bad = { ...good, certFile: `${home}/bad.pem`, keyFile: `${home}/bad.key` };
   const [port] = await startMember(t, "https", [
     `--cert-file=${good.certFile}`,

@@ -173,7 +173,10 @@ def test_a_ca_means_tls_and_renewed_certificates_are_used(member, tmp_path):
     flags = [f"--cert-file={good}/127.0.0.1/server.crt", f"--key-file={good}/127.0.0.1/server.key"]
     member.start(*flags, f"--trusted-ca-file={good}/ca.crt", "--client-cert-auth", scheme="https")
 
-    files = {"ca": good / "ca.crt", "cert": used / "root.crt", "key": used / "root.key"}
+    # The CA that matters follows another one without a newline.
+    joined = tmp_path / "joined.crt"
+    joined.write_text("".join((folder / "ca.crt").read_text().rstrip() for folder in (used, good)))
+    files = {"ca": joined, "cert": used / "root.crt", "key": used / "root.key"}
     with Client(member.endpoint, timeout=2, **files) as db:
         with pytest.raises((Unavailable, OutcomeUnknown)):
             db.kv.get("k")

@@ -136,7 +136,8 @@ fn read_key_pair(path: &Path, algorithm: Algorithm) -> Result<(EncodingKey, Vec<
     let invalid = |cause: String| {
         format!("{} is not a valid private key for this sign-method: {cause}", path.display())
     };
-    let key = PrivateKeyDer::from_pem_slice(&read_file(path)?).map_err(|error| invalid(error.to_string()))?;
+    let pem = tenure_tls::separate_sections(&read_file(path)?);
+    let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|error| invalid(error.to_string()))?;
     let pair = rcgen::KeyPair::try_from(&key).map_err(|error| invalid(error.to_string()))?;
 
     let private = encoding_key(&key, algorithm).filter(|key| crypto::sign(b"", key, algorithm).is_ok());
@@ -187,12 +188,14 @@ fn read_public_key(path: &Path, algorithm: Algorithm) -> Result<Vec<u8>, String>
 /// Returns the raw key in a PEM public key or certificate.
 fn parse_public_key(path: &Path, pem: &[u8]) -> Result<Vec<u8>, String> {
     let invalid = |cause: String| format!("{} is not a valid public key: {cause}", path.display());
-    if let Ok(key) = SubjectPublicKeyInfoDer::from_pem_slice(pem) {
+    let pem = tenure_tls::separate_sections(pem);
+    if let Ok(key) = SubjectPublicKeyInfoDer::from_pem_slice(pem.as_bytes()) {
         let (_, parsed) = SubjectPublicKeyInfo::from_der(&key).map_err(|error| invalid(error.to_string()))?;
         return Ok(parsed.subject_public_key.data.to_vec());
     }
 
-    let certificate = CertificateDer::from_pem_slice(pem).map_err(|error| invalid(error.to_string()))?;
+    let certificate =
+        CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|error| invalid(error.to_string()))?;
     let (_, parsed) =
         x509_parser::parse_x509_certificate(&certificate).map_err(|error| invalid(error.to_string()))?;
     Ok(parsed.public_key().subject_public_key.data.to_vec())

@@ -242,10 +242,11 @@ fn crl_file_is_refused_if_a_list_would_be_skipped() {
     let parse = |parts: [&[u8]; 2]| Revocations::parse(&parts.concat());
 
     assert!(parse([&pem, &pem]).is_ok());
+    assert!(parse([pem.trim_ascii(), &pem]).is_ok());
     assert!(parse([&der, &der]).is_ok());
     for parts in [
         [&b""[..], b""],
-        [pem.trim_ascii(), &pem],
+        [&[&pem[..], b"text"].concat(), &pem],
         [&pem, &pem[..pem.len() / 2]],
         [&der, &der[..der.len() / 2]],
         [&pem, &der],

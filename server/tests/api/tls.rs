@@ -237,6 +237,31 @@ fn sessions_resume_only_without_client_certificates() {
     }
 }
 
+#[test]
+fn files_that_were_joined_without_a_newline_keep_all_their_sections() {
+    let home = tempfile::tempdir().unwrap();
+    let files = tempfile::tempdir().unwrap();
+    let [old, new] = ["old", "new"].map(|name| CertificateAuthority::new(files.path(), name));
+    let join = |name: &str, parts: [&Path; 2]| {
+        let [first, second] = parts.map(|part| fs::read_to_string(part).unwrap());
+        fs::write(files.path().join(name), format!("{}\u{feff}{second}", first.trim_end())).unwrap();
+        files.path().join(name)
+    };
+    let (cert, key) = old.issue("127.0.0.1", 1);
+    let pair = join("pair.pem", [&cert, &key]);
+    let crls = join("both.crl", [&old.revoke(&[9]), &new.revoke(&[3])]);
+
+    let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
+    require_mtls(&mut launch, [&pair, &pair, &join("both.crt", [&old.file, &new.file])]);
+    launch.extra_flags.push(format!("--client-crl-file={}", crls.display()));
+    let server = Server::start_as(launch, home);
+
+    for (issuer, serial, is_accepted) in [(&old, 2, true), (&new, 2, true), (&new, 3, false)] {
+        let client = issuer.issue("client", serial);
+        assert_eq!(accepts_certificate(server.launch.client_port, &old, client), is_accepted, "{serial}");
+    }
+}
+
 /// In etcd, a revoked certificate was accepted wherever HTTP had an address of its own.
 #[test]
 fn revoked_certificate_is_rejected_on_every_listener() {

@@ -121,5 +121,6 @@ function pathOf(name: string, path = ""): string | undefined {
 function readPem(path: string): string {
   const content = readFileSync(path, "utf8");
   if (!content.includes("-----BEGIN")) throw new Error(`${path} is not a PEM file`);
-  return content;
+  // Files that were joined can have a byte-order mark or lack a newline between their sections.
+  return content.replaceAll("\ufeff", "").replaceAll("----------BEGIN", "-----\n-----BEGIN");
 }

@@ -153,12 +153,12 @@ fn read_pem(path: &Path, kind: &str) -> Result<String, Error> {
     let file = path.display();
     let bytes = std::fs::read(path).map_err(|error| Error::Setup(format!("cannot read {file}: {error}")))?;
 
-    let text = String::from_utf8_lossy(&bytes);
+    let text = tenure_tls::separate_sections(&bytes);
     if !text.contains(&format!("{kind}-----")) {
         let text = format!("{file} has no {}; save it as PEM, in UTF-8", kind.to_lowercase());
         return Err(Error::Setup(text));
     }
-    Ok(text.trim_start_matches('\u{feff}').to_owned())
+    Ok(text)
 }
 
 #[cfg(test)]

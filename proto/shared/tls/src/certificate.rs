@@ -31,7 +31,7 @@ pub struct Certificate<'a>(pub(crate) X509Certificate<'a>);
 
 /// Returns the certificates in a PEM file. Fails if there is none, or if one is incomplete.
 pub fn parse_pem_chain(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
-    let chain: Vec<_> = CertificateDer::pem_slice_iter(pem)
+    let chain: Vec<_> = CertificateDer::pem_slice_iter(crate::separate_sections(pem).as_bytes())
         .collect::<Result<_, _>>()
         .map_err(|_| "a PEM section is incomplete or damaged")?;
     if chain.is_empty() {

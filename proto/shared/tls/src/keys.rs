@@ -16,10 +16,13 @@ pub fn parse_key_pair(chain: Vec<CertificateDer<'static>>, key_pem: &[u8]) -> Re
     const NO_KEY: &str =
         "no unencrypted private key found; the file must be in PEM format, without a password";
 
-    let der = PrivateKeyDer::from_pem_slice(key_pem).map_err(|error| match error {
-        pem::Error::NoItemsFound => NO_KEY,
-        _ => "the private key is incomplete, damaged or protected by a password",
-    })?;
+    let der =
+        PrivateKeyDer::from_pem_slice(crate::separate_sections(key_pem).as_bytes()).map_err(|error| {
+            match error {
+                pem::Error::NoItemsFound => NO_KEY,
+                _ => "the private key is incomplete, damaged or protected by a password",
+            }
+        })?;
     let key = any_supported_type(&der).map_err(|_| {
         "unsupported private key; use RSA with 2048 to 8192 bits, ECDSA P-256, P-384 or P-521, or Ed25519"
     })?;

@@ -13,6 +13,7 @@
 //! | `keys`        | a certificate chain with its private key                             |
 //! | `verifier`    | the implementation of rustls's traits                                |
 //! | `errors`      | explanations of failed handshakes                                    |
+//! | `sections`    | PEM files that were joined                                           |
 //! | `der`         | DER values and the string types in names                             |
 
 mod certificate;
@@ -21,6 +22,7 @@ mod der;
 mod errors;
 mod keys;
 mod revocation;
+mod sections;
 mod signatures;
 mod trust;
 mod verifier;
@@ -29,5 +31,6 @@ pub use certificate::{Certificate, Usage, parse_pem_chain};
 pub use errors::{explain, explain_io};
 pub use keys::{crypto_provider, parse_key_pair};
 pub use revocation::Revocations;
+pub use sections::separate_sections;
 pub use trust::TrustStore;
 pub use verifier::{AllowedNames, AnyServer, Verifier};

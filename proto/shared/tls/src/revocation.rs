@@ -75,10 +75,12 @@ fn normalize(name: &X509Name<'_>) -> String {
 
 /// Converts a CRL file to concatenated DER. Fails rather than lose a list in the conversion.
 fn to_der(file: &[u8]) -> Result<Vec<u8>, String> {
-    let sections: Vec<_> =
-        CertificateRevocationListDer::pem_slice_iter(file).collect::<Result<_, _>>().map_err(|_| NO_CRL)?;
-    // The PEM parser would silently skip a list that was appended without a line break.
-    let section_starts = String::from_utf8_lossy(file).matches("-----BEGIN X509 CRL").count();
+    let text = crate::separate_sections(file);
+    let sections: Vec<_> = CertificateRevocationListDer::pem_slice_iter(text.as_bytes())
+        .collect::<Result<_, _>>()
+        .map_err(|_| NO_CRL)?;
+    // The PEM parser would silently skip a list that follows other text on its line.
+    let section_starts = text.matches("-----BEGIN X509 CRL").count();
     if section_starts != sections.len() {
         return Err("a PEM section does not begin on a line of its own".to_owned());
     }

@@ -120,7 +120,7 @@ class Options:
             files = [os.stat(path) for path in (self._ca, self._cert, self._key) if path]
             versions = [(file.st_ino, file.st_ctime_ns, file.st_size) for file in files]
             if self._context is None or versions != self._versions:
-                context = ssl.create_default_context(cafile=self._ca or None)
+                context = ssl.create_default_context(cadata=_read_pem(self._ca) if self._ca else None)
                 # As in etcd, an intermediate may be trusted, and a CA needs no key usage extension.
                 context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
                 context.verify_flags &= ~ssl.VERIFY_X509_STRICT
@@ -134,6 +134,13 @@ class Options:
             # During a renewal, certificate and key may not match for a moment.
             log.warning("cannot reload the TLS files, using the previous ones: %s", error)
         return self._context
+
+
+def _read_pem(path: str) -> str:
+    """Return a PEM file's text. Files that were joined can lack a newline, or have byte-order marks."""
+    with open(path, encoding="ascii", errors="ignore") as file:
+        # An empty text would select the system's CAs.
+        return file.read().replace("----------BEGIN", "-----\n-----BEGIN") + "\n"
 
 
 def _split(endpoints: str) -> list[str]:

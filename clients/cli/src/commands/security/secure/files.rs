@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tenure_tls::separate_sections;
 
 use crate::failure::Failure;
 
@@ -61,7 +62,9 @@ pub fn read(path: &Path) -> Result<Option<String>, Failure> {
 
 /// Parses all certificates of a PEM text. Fails if there is none.
 pub fn parse_certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, String> {
-    match CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>() {
+    match CertificateDer::pem_slice_iter(separate_sections(pem.as_bytes()).as_bytes())
+        .collect::<Result<Vec<_>, _>>()
+    {
         Ok(certificates) if certificates.is_empty() => {
             Err("it has no PEM certificate; `openssl x509` converts other formats".to_owned())
         }
@@ -74,7 +77,7 @@ pub fn parse_key(pem: &str) -> Result<rcgen::KeyPair, String> {
     if pem.contains("BEGIN ENCRYPTED PRIVATE KEY") || pem.contains("Proc-Type: 4,ENCRYPTED") {
         return Err("the key is encrypted; decrypt it with `openssl pkey`".to_owned());
     }
-    let key = PrivateKeyDer::from_pem_slice(pem.as_bytes())
+    let key = PrivateKeyDer::from_pem_slice(separate_sections(pem.as_bytes()).as_bytes())
         .map_err(|_| "it has no PEM private key; `openssl pkey` converts other formats")?;
     rcgen::KeyPair::try_from(&key).map_err(|_| {
         "unsupported key; use RSA with 2048 to 8192 bits, P-256, P-384, P-521 or Ed25519".to_owned()

@@ -2,8 +2,8 @@ package org.example.tenure;
 
 import static java.nio.charset.StandardCharsets.ISO_8859_1;
 
+import java.io.ByteArrayInputStream;
 import java.io.IOException;
-import java.io.InputStream;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.nio.file.attribute.BasicFileAttributes;
@@ -104,11 +104,15 @@ final class TlsFiles implements Supplier<SSLContext> {
 
   private static Certificate[] readCertificates(Path path)
       throws IOException, GeneralSecurityException {
-    try (InputStream file = Files.newInputStream(path)) {
-      var certificates = CertificateFactory.getInstance("X.509").generateCertificates(file);
-      Arguments.require(!certificates.isEmpty(), "%s contains no certificate", path);
-      return certificates.toArray(new Certificate[0]);
-    }
+    // Files that were joined can have a byte-order mark or lack a newline between their sections.
+    String text =
+        Files.readString(path, ISO_8859_1)
+            .replace("\u00ef\u00bb\u00bf", "")
+            .replace("----------BEGIN", "-----\n-----BEGIN");
+    var input = new ByteArrayInputStream(text.getBytes(ISO_8859_1));
+    var certificates = CertificateFactory.getInstance("X.509").generateCertificates(input);
+    Arguments.require(!certificates.isEmpty(), "%s contains no certificate", path);
+    return certificates.toArray(new Certificate[0]);
   }
 
   private static KeyStore emptyStore() throws IOException, GeneralSecurityException {

@@ -190,6 +190,9 @@ final class ConnectionsTest extends ClientTestBase {
             "--key-file=" + good + "/m/server.key",
             "--client-cert-auth",
             "--trusted-ca-file=" + good + "/ca.crt");
+    // The CA that matters follows another one without a newline.
+    String unrelated = Files.readString(certificates("unrelated").resolve("ca.crt")).strip();
+    Files.writeString(good.resolve("ca.crt"), unrelated + Files.readString(good.resolve("ca.crt")));
     String clearText = server.endpoints().replace("127.0.0.1", "db.test");
     String endpoint = "db.test:" + port;
     secure("wrong.test:" + port + "," + endpoint, good, good)
