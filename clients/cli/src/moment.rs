@@ -6,21 +6,36 @@ use jiff::{Timestamp, ToSpan};
 
 use crate::duration;
 
-/// Smaller numbers are not Unix times, but ages without their unit.
+/// Smaller numbers are not Unix times, but dates such as 20270108.
 const UNIX_S_MIN: i64 = 1_000_000_000;
+/// Time by which a moment may be ahead of this machine's clock, which may be behind the members'.
+const AHEAD_MS_MAX: i64 = 86_400_000;
 
 /// Returns Unix milliseconds for an age, Unix seconds, or a date and time. A time without an offset
 /// is local, and without a date it means its latest occurrence.
 pub fn parse(text: &str) -> Result<i64, String> {
+    let unix_ms = parse_end(text)?;
+    if unix_ms > duration::now_unix_ms().saturating_add(AHEAD_MS_MAX) {
+        return Err("this time is in the future; a Unix time must be in seconds".to_owned());
+    }
+    Ok(unix_ms)
+}
+
+/// Does [`parse`] for the end of a period, which may be in the future.
+pub fn parse_end(text: &str) -> Result<i64, String> {
     // 0 would mean "no bound" to the server.
     parse_at(text, duration::now_unix_ms(), local_zone).map(|unix_ms| unix_ms.max(1))
 }
 
 fn parse_at(text: &str, now_ms: i64, zone: impl Fn() -> Result<TimeZone, String>) -> Result<i64, String> {
     if let Ok(unix_s @ UNIX_S_MIN..) = text.trim_start_matches('@').parse::<i64>() {
-        return Ok(unix_s.saturating_mul(1_000));
+        let at = Timestamp::from_second(unix_s).map_err(|_| "a Unix time must be in seconds")?;
+        return Ok(at.as_millisecond());
     }
-    if let Ok(age) = duration::parse(text.trim_end_matches(" ago")) {
+    let age = text.trim_end_matches(" ago");
+    if age.ends_with(char::is_alphabetic)
+        && let Ok(age) = duration::parse(age)
+    {
         return Ok(now_ms.saturating_sub(i64::try_from(age.as_millis()).unwrap_or(i64::MAX)));
     }
     if let Ok(at) = text.parse::<Timestamp>() {
@@ -73,14 +88,18 @@ mod tests {
             ("03:00Z", "2026-07-01T03:00:00Z"),
             ("23:15:07", "2026-06-30T21:15:07Z"),
             ("2026-01-05", "2026-01-04T23:00:00Z"),
+            ("20260105", "2026-01-04T23:00:00Z"),
             ("2026-06-05 03:00", "2026-06-05T01:00:00Z"),
             ("2026-06-05T03:00:00-04:00", "2026-06-05T07:00:00Z"),
             ("1782889199", "2026-07-01T06:59:59Z"),
         ] {
             assert_eq!(parse(text).as_deref(), Ok(expected), "{text}");
         }
-        for text in ["", "25:00", "03:00+02:00", "last night"] {
+        for text in ["", "90", "25:00", "03:00+02:00", "last night"] {
             assert!(parse(text).is_err_and(|error| error.starts_with("expected an age")), "{text}");
         }
+        assert_eq!(parse("1782889199000"), Err("a Unix time must be in seconds".to_owned()));
+        assert!(super::parse("2999-01-01").is_err_and(|error| error.contains("future")));
+        assert!(parse_end("2999-01-01").is_ok());
     }
 }

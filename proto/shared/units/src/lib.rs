@@ -60,6 +60,11 @@ pub fn parse_milliseconds(text: &str) -> Result<Duration, String> {
 /// Parses a number of bytes, with or without a unit. `K`, `M`, `G`, `T` are powers of 1000; with an
 /// `i`, they are powers of 1024.
 pub fn parse_bytes(text: &str) -> Result<u64, String> {
+    // The library would drop the fraction.
+    if text.trim().parse::<f64>().is_ok_and(|number| number.fract() > 0.0) {
+        return Err(format!("a number of bytes must be whole; add a unit, as in {}GiB", text.trim()));
+    }
+
     // The library saturates a size that overflows.
     let bytes = text.parse().ok().map(|ByteSize(bytes)| bytes).filter(|bytes| *bytes < u64::MAX);
     bytes.ok_or_else(|| "expected a number of bytes or a size such as 512MB or 2GiB".to_owned())
@@ -231,7 +236,7 @@ mod tests {
             assert_eq!(parse_bytes(text), Ok(expected), "{text}");
         }
 
-        for text in ["", "GiB", "1XB", "1.2.3", "-1", "99999999TiB", "0x10", "1bb"] {
+        for text in ["", "GiB", "1XB", "2.5", "1.2.3", "-1", "99999999TiB", "0x10", "1bb"] {
             assert!(parse_bytes(text).is_err(), "{text}");
         }
 

@@ -32,7 +32,7 @@ pub struct History {
     #[arg(long, value_name = "TIME", value_parser = moment::parse)]
     since: Option<i64>,
     /// Omit what began after this time
-    #[arg(long, value_name = "TIME", value_parser = moment::parse)]
+    #[arg(long, value_name = "TIME", value_parser = moment::parse_end)]
     until: Option<i64>,
     /// Show what was in progress at this time
     #[arg(long, value_name = "TIME", value_parser = moment::parse, conflicts_with_all = ["since", "until"])]
