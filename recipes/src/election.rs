@@ -51,6 +51,7 @@ pub use campaign::Campaign;
 pub use eligibility::{Eligibility, ineligible_reason};
 pub use observe::Observation;
 pub use stability::is_starting;
+pub(crate) use timer::recovery_delay;
 pub use transfer::TransferProgress;
 pub use validate::{CANDIDATES_MAX, VALUE_BYTES_MAX};
 

@@ -26,6 +26,8 @@ pub enum InternalKey {
     /// The failed instances of a service, as version 0.4.0 stores them.
     Losses(String),
     HostDrain,
+    /// A service that has had instances, and keeps its DNS name.
+    FormerService(String),
 }
 
 impl InternalKey {
@@ -47,6 +49,7 @@ impl InternalKey {
             ["services", name] => InternalKey::ServicePolicy(name.into()),
             ["departures", name, id] => InternalKey::Departure(name.into(), id.into()),
             ["losses", name] => InternalKey::Losses(name.into()),
+            ["former", name] => InternalKey::FormerService(name.into()),
             ["hosts", ..] => InternalKey::HostDrain,
             _ => return None,
         })

@@ -15,6 +15,7 @@
 mod acquire;
 mod claim;
 mod convert;
+pub(crate) mod delay;
 mod inspect;
 mod inspect_many;
 pub mod keys;
@@ -35,6 +36,7 @@ mod watch_many;
 pub use acquire::{Acquired, acquire, acquire_checked};
 pub use claim::QueuePlace;
 pub use convert::{Converted, convert};
+pub use delay::skip_delay;
 pub use inspect::{Inspected, ahead, inspect, summary};
 pub use inspect_many::list;
 pub use keys::Owner;

@@ -130,6 +130,11 @@ pub trait Primitives: Clone + Send + Sync + 'static {
         0
     }
 
+    /// Returns the cluster's [feature level](crate::level), which never falls.
+    fn feature_level(&self) -> u32 {
+        u32::MAX
+    }
+
     /// Returns the cache that this store's readers share. Without it, each loads its own ranges.
     fn range_cache(&self) -> Option<&RangeCache> {
         None

@@ -109,7 +109,7 @@ impl RangeCache {
     }
 
     /// Returns true only if no key of the range has changed since the earlier of two revisions.
-    pub(crate) fn is_unchanged(&self, (start, _): &Range, one: i64, other: i64) -> bool {
+    pub fn is_unchanged(&self, (start, _): &Range, one: i64, other: i64) -> bool {
         self.recorded.load(Ordering::Acquire) >= one.max(other)
             && self.slots(start).last().is_some_and(|slot| slot.load(Ordering::Relaxed) <= one.min(other))
     }

@@ -272,6 +272,7 @@ function identify(caller) {
   identity = JSON.stringify(caller);
   cluster.user = user;
   permissions.granted = caller.permissions;
+  permissions.isOperator = Boolean(caller.operator);
   if (!refusal || phase !== "login") reopen(refusal ? "login" : "loading");
 }
 

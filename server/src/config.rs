@@ -263,6 +263,8 @@ pub struct Membership {
     /// At most the highest level of this version.
     pub feature_level_max: u32,
     pub leader_priority: u32,
+    /// Empty if it is unknown.
+    pub node_name: String,
 }
 
 #[derive(Debug, Clone)]

@@ -1,15 +1,17 @@
 //! A DNS server for services and leaders, for clients that know nothing of Tenure. Every member
-//! answers from its own state, without a quorum too, up to `--dns-max-stale`. It answers for its
-//! own domain only and forwards no query.
+//! answers from its own state, without a quorum too, and then late. It answers for its own domain
+//! only and forwards no query.
 //!
 //! | file        | content                                                     |
 //! |-------------|-------------------------------------------------------------|
 //! | `server`    | fails queries until the node runs                           |
 //! | `listener`  | receives queries over UDP and TCP                           |
+//! | `late`      | delays the responses of a member without a leader           |
 //! | `udp`       | responds from the address that was queried                  |
 //! | `message`   | decodes queries, and encodes responses within a size limit  |
 //! | `names`     | parses query names                                          |
 //! | `directory` | finds what a name stands for                                |
+//! | `owners`    | decides between services or elections with the same name    |
 //! | `catalog`   | finds names regardless of case, and names below a name      |
 //! | `patroni`   | reads the keys of Patroni clusters                          |
 //! | `target`    | turns instances and leaders into addresses and TXT strings  |
@@ -24,9 +26,11 @@ mod cache;
 mod catalog;
 mod directory;
 mod hosts;
+mod late;
 mod listener;
 mod message;
 mod names;
+mod owners;
 mod patroni;
 mod server;
 mod service;
@@ -54,8 +58,9 @@ use crate::raft::{Leadership, View};
 use crate::runtime::clock::Clock;
 use crate::runtime::ids::Rng;
 use crate::runtime::offload;
-use directory::Directory;
+pub use directory::Directory;
 use hosts::Hosts;
+use late::Reply;
 pub use listener::DnsListener;
 use message::{Request, Response, Transport};
 use names::Subject;
@@ -67,9 +72,9 @@ use targets::Targets;
 const SERVICE_TTL_S: u32 = 5;
 /// TTL of a leader's address, of Patroni's names and of negative responses, in seconds.
 const LEADER_TTL_S: u32 = 1;
-/// Default of `--dns-max-stale` for elections. Unlike instances and Patroni's primaries, their leaders do
-/// not outlast an outage.
-const LEADER_MAX_STALE: Duration = Duration::from_secs(5);
+/// Time without a leader after which a member's state counts as stale, unless `--dns-max-stale` is set.
+/// Names of leaders then fail, because those do not outlast an outage. Other responses are late.
+const STALE_AFTER: Duration = Duration::from_secs(5);
 /// Time for which a starting member waits for a leader before it answers from its stored state.
 const STARTUP_WAIT_S: u64 = 3;
 const AGE: (&str, &str) = (
@@ -122,28 +127,30 @@ impl Dns {
     }
 
     /// Returns the response to a packet, or `None` if the packet is ignored.
-    async fn respond(&self, packet: &[u8], client: IpAddr, transport: Transport) -> Option<Vec<u8>> {
+    async fn respond(&self, packet: &[u8], client: IpAddr, transport: Transport) -> Option<Reply> {
         self.metrics.queries.increment(1);
         let request = match Request::parse(packet, transport) {
             Ok(request) => request,
-            Err(error_response) => return error_response,
+            Err(error_response) => return error_response.map(Reply::prompt),
         };
 
         let Some(subject) = names::parse(&request.labels(), &self.settings) else {
-            return request.encode(&Response::empty(ResponseCode::Refused));
+            return request.encode(&Response::empty(ResponseCode::Refused)).map(Reply::prompt);
         };
         // The age, and an address that is part of its name, cannot be outdated.
         let is_age = subject == Subject::Domain && request.kind() == RecordType::TXT;
         let may_be_outdated = !is_age && !matches!(subject, Subject::Address(_));
-        if !self.can_answer() || (may_be_outdated && self.is_too_stale(&subject)) {
-            return request.encode(&Response::empty(ResponseCode::ServFail));
+        let is_stale = may_be_outdated && self.is_stale();
+        let fails_if_stale = self.settings.max_stale.is_some() || matches!(subject, Subject::Leader(_));
+        if !self.can_answer() || (is_stale && fails_if_stale) {
+            return request.encode(&Response::empty(ResponseCode::ServFail)).map(Reply::prompt);
         }
 
         let mut response = match self.answer(&request, subject, client).await {
             Ok(response) => response,
             Err(error) => {
                 tracing::debug!("cannot resolve a DNS query: {error}");
-                return request.encode(&Response::empty(ResponseCode::ServFail));
+                return request.encode(&Response::empty(ResponseCode::ServFail)).map(Reply::prompt);
             }
         };
 
@@ -155,7 +162,7 @@ impl Dns {
             let zone = request.name().trim_to(self.settings.domain.len());
             response.authority = self.soa(&zone).map(|soa| Record::from_rdata(zone, LEADER_TTL_S, soa));
         }
-        request.encode(&response)
+        Some(Reply { packet: request.encode(&response)?, is_late: is_stale })
     }
 
     /// Returns whether this member's state is the best that a client can get. A starting member
@@ -166,12 +173,11 @@ impl Dns {
         self.readiness.is_serving() || (self.age_s() >= STARTUP_WAIT_S && has_stored_state())
     }
 
-    /// Returns whether this member's state may be older than `--dns-max-stale` allows. The age of
-    /// the state that a member has stored before its start is unknown.
-    fn is_too_stale(&self, subject: &Subject) -> bool {
-        let default = matches!(subject, Subject::Leader(_)).then_some(LEADER_MAX_STALE);
-        let limit = self.settings.max_stale.or(default).filter(|limit| !limit.is_zero());
-        limit.is_some_and(|limit| !self.readiness.is_serving() || self.age() >= limit)
+    /// Returns whether this member's state may be older than `--dns-max-stale` or its default. The age
+    /// of the state that a member has stored before its start is unknown.
+    fn is_stale(&self) -> bool {
+        let limit = self.settings.max_stale.unwrap_or(STALE_AFTER);
+        !limit.is_zero() && (!self.readiness.is_serving() || self.age() >= limit)
     }
 
     /// Returns the records of a name in this server's domain.

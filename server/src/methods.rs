@@ -50,6 +50,11 @@ pub enum Access {
     Anyone,
     User,
     Root,
+    /// The role for backups, or `root`.
+    Backup,
+    /// The operator's role or `root`, with a description of the names that an operator must be allowed to
+    /// write. The handler presents those.
+    Operator(&'static str),
     /// A permission that depends on the request, with its description for the manual. The handler
     /// has to present it to the `ClientStore`.
     Permission(&'static str),

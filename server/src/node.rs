@@ -40,6 +40,7 @@ mod history;
 mod leases;
 mod level;
 mod listeners;
+mod long_ttls;
 mod members;
 mod peer_secret;
 mod primitives;
@@ -402,6 +403,7 @@ impl Node {
             forfeitures: renewal::Forfeitures::default(),
             token_clock: self.token_clock.clone(),
             write_queues: self.write_queues.clone(),
+            long_ttl_turn: Semaphore::new(1),
             cluster_id: self.peers.cluster().0,
         }))
     }

@@ -19,7 +19,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tenure_data::ids::{ClusterId, MemberId};
 use tenure_data::recovery::replaces;
-use tenure_data::urls::Url;
+use tenure_data::urls::{Address, Url};
 use tenure_proto::EtcdError;
 use tenure_proto::internal::Timeline;
 use tokio::sync::{Notify, watch};
@@ -222,6 +222,16 @@ impl Peers {
         std::future::pending().await
     }
 
+    /// Returns the address at which this member calls `member`.
+    pub fn address(&self, member: u64) -> Address {
+        Address::parse(self.table.entries.lock().get(&member).map_or(&[][..], |entry| &entry.peer_urls))
+    }
+
+    /// Creates a lazy channel to peer URLs that belong to no member yet.
+    pub fn channel_to(&self, peer_urls: &[String]) -> Channel {
+        connect_to_urls(self.table.net.clone(), peer_urls, self.table.timeout)
+    }
+
     /// Returns a member's peer URLs for a log message.
     pub fn urls(&self, member: u64) -> String {
         self.table.entries.lock().get(&member).map(|entry| entry.peer_urls.join(",")).unwrap_or_default()
@@ -354,17 +364,19 @@ impl Peers {
     /// the caller was removed, or if [`Incarnations::check_call`] refuses the call. That check also
     /// merges the incarnations that the caller sent.
     pub fn caller(&self, metadata: &MetadataMap) -> Result<MemberId, Status> {
-        let caller = self.caller_or_removed(metadata)?;
-        if self.table.removed.lock().contains(&caller.0) {
-            return Err(removal_notice(caller));
-        }
-
+        let caller = self.present_caller(metadata)?;
         let header = metadata.get(incarnations::HEADER).map(MetadataValue::as_bytes);
         self.table
             .incarnations
             .check_call(caller, header)
             .map_err(|refusal| Status::unavailable(format!("tenure: {refusal}")))?;
         Ok(caller)
+    }
+
+    /// Does [`Peers::caller`] without the incarnations, which a caller must not change before it is admitted.
+    fn present_caller(&self, metadata: &MetadataMap) -> Result<MemberId, Status> {
+        let caller = self.caller_or_removed(metadata)?;
+        if self.table.removed.lock().contains(&caller.0) { Err(removal_notice(caller)) } else { Ok(caller) }
     }
 
     /// Returns the caller even if it was removed, because a leader that has removed itself makes
@@ -392,7 +404,7 @@ impl Peers {
             }
             if !self
                 .timeline()
-                .is_some_and(|timeline| replaces(timeline, self.table.local_id, cluster, target))
+                .is_some_and(|timeline| replaces(timeline, self.table.local_id, cluster, target, None))
             {
                 return Err(cluster_mismatch());
             }

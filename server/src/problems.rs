@@ -10,6 +10,7 @@ mod observer;
 mod protection;
 mod scan;
 mod status;
+mod sync_keys;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,10 +26,13 @@ use tenure_state::Interval;
 use tokio::sync::Mutex;
 
 use crate::config::Config;
+use crate::dns::Directory;
 use crate::metrics::Registry;
 use crate::node::{Node, View};
+use crate::peers::Peers;
 use crate::raft::Consensus;
 use crate::runtime::clock::Clock;
+use crate::runtime::offload::{self, Lane};
 use crate::runtime::simulation;
 use crate::transport::ServiceEntry;
 use facts::FactMetrics;
@@ -52,9 +56,11 @@ pub struct Problems {
     clock: Arc<dyn Clock>,
     consensus: Consensus,
     members: Arc<MemberChecks>,
-    cluster_id: u64,
+    peers: Peers,
     jobs: JobMetrics,
     status: StatusReader,
+    /// `None` if this member serves no DNS.
+    dns: Option<Arc<Directory>>,
     /// Locked during a scan.
     pace: Arc<Mutex<Pace>>,
     latest: parking_lot::Mutex<Arc<Scan>>,
@@ -91,9 +97,10 @@ impl Problems {
             clock: node.clock.clone(),
             consensus: node.consensus.clone(),
             members: Arc::new(MemberChecks::new(node, Observer::new(node, config, registry, metrics))),
-            cluster_id: node.peers.cluster().0,
+            peers: node.peers.clone(),
             jobs: JobMetrics::new(node, config),
             status: StatusReader::new(node, config),
+            dns: (!config.dns.listen.is_empty()).then(|| Arc::new(Directory::new(&config.dns, node))),
             pace: Arc::default(),
             latest: parking_lot::Mutex::default(),
         }
@@ -140,8 +147,9 @@ impl Problems {
         let refresh = async {
             // An owned guard, because the blocking task keeps running if the request is cancelled.
             let mut pace = self.pace.clone().lock_owned().await;
+            let collisions = if pace.is_due() { self.dns_collisions().await } else { return Some(()) };
             let scan = move || {
-                let scan = Arc::new(this.scan(refused_candidates, clock_correction_ms));
+                let scan = Arc::new(this.scan(refused_candidates, collisions, clock_correction_ms));
                 *this.latest.lock() = scan;
             };
             simulation::blocking(move || pace.run(scan)).await.ok()
@@ -177,13 +185,24 @@ impl Problems {
         self.jobs.render(&report.scan.jobs) + &report.render(&self.jobs)
     }
 
-    fn scan(&self, refused_candidates: Vec<RefusedCandidate>, clock_correction_ms: i64) -> Scan {
+    /// Returns the collisions of the names that this member's DNS exposes, or `None` if it cannot read them.
+    async fn dns_collisions(&self) -> Option<Vec<Problem>> {
+        let Some(dns) = self.dns.clone() else { return Some(Vec::new()) };
+        offload::run(Lane::Bulk, async move { dns.collisions().await.ok() }).await
+    }
+
+    fn scan(
+        &self,
+        refused_candidates: Vec<RefusedCandidate>,
+        collisions: Option<Vec<Problem>>,
+        clock_correction_ms: i64,
+    ) -> Scan {
         let view = &self.view;
         let unix_ms = self.clock.unix_ms();
         let corrected_unix_ms = unix_ms.cast_signed().saturating_add(clock_correction_ms);
 
         let (start, end) = ROOT.below(&[]);
-        let mut examination = Examination::new(corrected_unix_ms).in_cluster(self.cluster_id);
+        let mut examination = Examination::new(corrected_unix_ms).in_cluster(self.peers.cluster().0);
         let mut has_all_values = true;
         for entry in scan::keys(view, Interval::new(&start, &end)) {
             examination.add_key(&entry.key, || {
@@ -204,6 +223,11 @@ impl Problems {
         let census = examination.census();
         let has_room = examination.has_room_for_failures();
         let mut problems = examination.finish();
+        has_all_values &= collisions.is_some();
+        problems.extend(collisions.into_iter().flatten());
+        problems.extend(
+            self.peers.timeline().into_iter().flat_map(|timeline| sync_keys::problems(view, timeline)),
+        );
         let incomplete = unmet(&[
             (has_all_values, "some keys could not be read"),
             (has_all_jobs, "there is too much data below once/ to examine all jobs"),

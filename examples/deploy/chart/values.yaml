@@ -3,6 +3,7 @@
 # null there. The Job never changes a user that was made by hand. For example:
 #   users:
 #     app: [election app, lock jobs/, keys /config/ --read]
+#     oncall: [role tenure:operator, lock jobs/]
 users: null
 # Makes a CA, the secrets `certificates` and `backup.certificates`, and a secret USER-certificates for
 # each user. `helm template` cannot keep a CA, so this is refused there.
@@ -110,7 +111,8 @@ backup:
   keep: 48
   # An existing PersistentVolumeClaim for the backups. It outlives the release.
   claim: ""
-  # Secret with ca.crt, root.crt and root.key, also for the Job that applies `users`.
+  # Secret with ca.crt, root.crt and root.key, for the Job that applies `users`. Backups use it too, unless
+  # a user has the grant `role tenure:backup`; a new installation with createCertificates adds such a user.
   certificates: tenure-backup-certificates
 
 restore:
@@ -119,3 +121,5 @@ restore:
   file: ""
   # The ID of a lost cluster other than the backup's, whose members must stop if they return. Quote it.
   replaces: ""
+  # The backup's cluster still runs, and this is a copy that must never stop its members.
+  rehearsal: false

@@ -72,11 +72,20 @@ pub enum Timer {
     Revocation,
     /// The lock delay starts once the barrier is gone. This key has no lease.
     DelayPending,
+    /// No election after a recovery, while a leader that the recovered data lacks may be working.
+    Recovery,
 }
 
 impl Timer {
-    pub(super) const ALL: [Timer; 6] =
-        [Timer::Delay, Timer::Settle, Timer::Tenure, Timer::Deadline, Timer::Revocation, Timer::DelayPending];
+    pub(super) const ALL: [Timer; 7] = [
+        Timer::Delay,
+        Timer::Settle,
+        Timer::Tenure,
+        Timer::Deadline,
+        Timer::Revocation,
+        Timer::DelayPending,
+        Timer::Recovery,
+    ];
 
     pub(super) fn as_str(self) -> &'static str {
         match self {
@@ -86,6 +95,7 @@ impl Timer {
             Timer::Deadline => "deadline",
             Timer::Revocation => "revocation",
             Timer::DelayPending => "delay-pending",
+            Timer::Recovery => "recovery",
         }
     }
 }

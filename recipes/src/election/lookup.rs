@@ -200,7 +200,7 @@ fn pause_reason(state: &State) -> Pause {
     // The delay after a lost leader applies even before its timer has been started.
     let is_delay_due =
         state.lost_term().is_some() && state.policy.lock_delay_s > 0 && !state.session_end.waives_delay;
-    if is_delay_due || state.is_running(Timer::Delay) || state.is_running(Timer::DelayPending) {
+    if is_delay_due || state.is_delayed() || state.is_running(Timer::DelayPending) {
         return Pause::LockDelay;
     }
 

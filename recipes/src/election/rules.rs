@@ -141,6 +141,16 @@ pub(super) fn depose(state: &State, token: Token, note: &str, skip_delay: bool) 
     Verdict::Apply(Box::new(remove_leader(state, ending, unknown_requester, skip_delay)), Departure::Ended)
 }
 
+/// Decides an operator's request to end the lock delay. Its outcome is whether one was running.
+pub(super) fn skip_delay(state: &State) -> Verdict<bool> {
+    let mut stopped_timers = vec![Timer::Delay, Timer::Recovery];
+    stopped_timers.retain(|timer| state.is_running(*timer));
+    if stopped_timers.is_empty() {
+        return Verdict::Respond(false);
+    }
+    Verdict::Apply(Box::new(Transition { stopped_timers, ..Transition::default() }), true)
+}
+
 /// Ends the term of a leader whose session is being killed.
 pub(super) fn kill(state: &State, token: Token, ended: &Ended) -> Verdict<()> {
     if state.current(token).is_none() {
@@ -360,8 +370,7 @@ fn due_in_vacancy(state: &State) -> Option<Transition> {
     }
 
     // Elect a successor unless the lock delay is running. A default transition changes nothing.
-    let mut transition =
-        if state.is_running(Timer::Delay) { Transition::default() } else { fill_vacancy(state) };
+    let mut transition = if state.is_delayed() { Transition::default() } else { fill_vacancy(state) };
     transition.end = end;
     (transition != Transition::default()).then_some(transition)
 }

@@ -4,7 +4,7 @@
 use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::{ElectionPolicy, ElectionTerm};
 
-use crate::registry::FAILURES_KEPT;
+use crate::registry::{FAILURES_KEPT, NAME_RETENTION_S};
 
 /// Length below which a term is brief. So is one whose leader never becomes ready.
 pub const BRIEF_MS: i64 = 5_000;
@@ -43,4 +43,10 @@ pub fn is_starting(term: &ElectionTerm) -> bool {
 
 fn has_failed(term: &ElectionTerm) -> bool {
     term.failed || term.end() == End::SessionExpired
+}
+
+/// Returns whether an election whose latest term is `term` has been vacant for so long that it has lost
+/// its claim to a DNS name.
+pub fn is_gone(term: &ElectionTerm, now_unix_ms: i64) -> bool {
+    term.end_unix_ms > 0 && now_unix_ms.saturating_sub(term.end_unix_ms) > NAME_RETENTION_S * 1_000
 }

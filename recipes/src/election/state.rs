@@ -237,10 +237,13 @@ impl State {
 
     /// Returns whether the election is vacant, and its former leader has certainly stopped.
     pub(super) fn is_free(&self) -> bool {
-        let delays = [Timer::Revocation, Timer::DelayPending, Timer::Delay];
-        !self.has_leader
-            && self.lost_term().is_none()
-            && !delays.into_iter().any(|timer| self.is_running(timer))
+        let is_revoking = self.is_running(Timer::Revocation) || self.is_running(Timer::DelayPending);
+        !self.has_leader && self.lost_term().is_none() && !is_revoking && !self.is_delayed()
+    }
+
+    /// Returns whether a lock delay is running, after a lost leader or after a recovery.
+    pub(super) fn is_delayed(&self) -> bool {
+        self.is_running(Timer::Delay) || self.is_running(Timer::Recovery)
     }
 
     /// Returns the candidate's index in the order of election.

@@ -131,10 +131,19 @@ impl<P: Primitives> Elections<P> {
     /// Ends a term by force, at an operator's request.
     pub async fn depose(&self, request: &DeposeRequest) -> Result<DeposeResponse, Error> {
         validate::name(&request.name)?;
+        let keys = self.keys(&request.name);
+        if request.token == 0 && request.skip_delay {
+            let Decision { revision, committed, .. } = self.decide(&keys, rules::skip_delay).await?;
+            let outcome = if committed { DeposeOutcome::DelaySkipped } else { DeposeOutcome::NotCurrent };
+            return Ok(DeposeResponse {
+                header: header(revision),
+                outcome: outcome.into(),
+                ..Default::default()
+            });
+        }
         validate::token(request.token())?;
         check::note(&request.note)?;
 
-        let keys = self.keys(&request.name);
         let rule =
             |state: &state::State| rules::depose(state, request.token(), &request.note, request.skip_delay);
         let Decision { revision, committed, next, .. } = self.decide(&keys, rule).await?;

@@ -2,6 +2,8 @@
 //! concurrent callers share one lease, and a caller that crashes before its transaction leaves
 //! nothing permanent behind.
 
+use tenure_proto::etcdserverpb::PutRequest;
+
 use super::keys::{Keys, Timer};
 use crate::primitives::{Failure, Primitives, grant_timer_lease};
 
@@ -9,6 +11,11 @@ use crate::primitives::{Failure, Primitives, grant_timer_lease};
 const LEASE_IDS_MAX: u8 = 8;
 /// Maximum number of requests per id.
 const ATTEMPTS_PER_ID: usize = 4;
+
+/// Returns the write that keeps an election vacant after a recovery, while `lease` lasts.
+pub(crate) fn recovery_delay(name: &str, lease: i64) -> PutRequest {
+    PutRequest { key: Keys::new(name).timer(Timer::Recovery).into(), lease, ..PutRequest::default() }
+}
 
 /// Grants or renews the lease of an election timer, and returns the lease id. The id is derived
 /// from the timer and `purpose`, so concurrent callers share one lease.

@@ -75,8 +75,10 @@ impl Transition {
         let previous =
             self.latest_term(state).filter(|_| !planted::is(Bug::ForgottenFailures)).unwrap_or_default();
         let brief_since = stability::brief_since(&previous, &state.policy.to_message(), state.unix_ms);
+        let has_returned = stability::is_gone(&previous, state.unix_ms);
 
         Some(ElectionTerm {
+            returned_revision: if has_returned { state.revision } else { previous.returned_revision },
             epoch: state.epoch().next().0,
             value,
             leader: Some(leader),

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::Registry;
 use super::keys::{self, InstanceKey, ParsedKey, ServiceKey};
 use crate::primitives::{Failure, Primitives};
-use crate::reads::read_keys;
+use crate::reads::{Freshness, Reads, read_keys};
 use crate::step::Step;
 
 /// A check that may be due after a change.
@@ -123,12 +123,19 @@ impl<P: Primitives> Registry<P> {
     /// Removes a service if it has no instances and only the default policy.
     pub(super) async fn remove_if_empty(&self, service: &str) -> Result<(), Failure> {
         let policy_key = keys::policy(service);
-        let (_, [policy_kv]) = read_keys(&self.primitives, [&policy_key]).await?;
+        let (revision, [policy_kv]) = read_keys(&self.primitives, [&policy_key]).await?;
 
         // An empty value is the default policy, whose key only serves to list the service.
         if let Some(kv) = policy_kv.filter(|kv| kv.value.is_empty()) {
+            // Most calls find instances, and must not grant the lease of the service's record.
+            let instances = Reads::default().range(keys::instances(service), 1);
+            if instances.run(&self.primitives, Freshness::AtLeast(revision)).await?.take_one().is_some() {
+                return Ok(());
+            }
+
             let (from, to) = keys::instances(service);
             let mut step = Step::default();
+            self.record_former(&mut step, service, &kv).await?;
             step.require_as_read(policy_key.clone(), Some(&kv));
             step.require_empty(from, to);
             step.delete(policy_key);

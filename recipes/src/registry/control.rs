@@ -13,8 +13,10 @@ use tenure_proto::tenure::v1::{
     SetInstanceResponse, SetServicePolicyRequest, SetServicePolicyResponse, set_service_policy_response,
 };
 
+use super::former;
 use super::instance::{self, StoredInstance};
 use super::keys::{self, InstanceKey, ServiceKey};
+use super::limited_policy::IF_ABSENT;
 use super::lookup::KEYS_PER_READ;
 use super::policy::{self, Policy};
 use super::validate::{self, WEIGHT_MAX};
@@ -338,13 +340,17 @@ impl<P: Primitives> Registry<P> {
             return Ok(Attempt::Done(respond(revision, Outcome::Set, current, policy_revision)));
         }
         // An `if_revision` of 0 makes the change unconditional.
-        if request.if_revision != 0 && request.if_revision != policy_revision {
+        let expected = if request.if_revision == IF_ABSENT { 0 } else { request.if_revision };
+        if request.if_revision != 0 && expected != policy_revision {
             return Ok(Attempt::Done(respond(revision, Outcome::Changed, current, policy_revision)));
         }
 
         let mut step = Step::default();
         step.require_as_read(policy_key.clone(), policy_kv.as_ref());
         step.put(policy_key, requested, NO_LEASE);
+        if policy_kv.is_none() {
+            former::keep(&mut step, &request.service);
+        }
         let projections_changed = requested.projections != current.projections;
         if projections_changed && !requested.projections.is_empty() {
             let checked_revision = self.check_no_overlap(&request.service, &requested.projections).await?;

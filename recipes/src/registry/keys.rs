@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! services/<service>                       policy; exists while the service has a policy or instances
+//! former/<service>                         a revision; on a lease while the service is absent
 //! departures/<service>/<id>                InstanceRecord, on a lease: an instance that has left
 //! registry/<service>/instance/<id>         InstanceRecord; once lost, on the lease that removes it
 //! registry/<service>/alive/<id>            empty, on the lease that heartbeats renew
@@ -20,6 +21,7 @@
 use crate::key::ROOT;
 
 const DEPARTURES: &str = "departures";
+const FORMER: &str = "former";
 const LOSSES: &str = "losses";
 const REGISTRY: &str = "registry";
 const SERVICES: &str = "services";
@@ -133,6 +135,14 @@ pub fn policy(service: &str) -> Vec<u8> {
 /// Returns the key in which version 0.4.0 remembers failed instances.
 pub fn losses(service: &str) -> Vec<u8> {
     ROOT.key(&[LOSSES, service])
+}
+
+pub fn former(service: &str) -> Vec<u8> {
+    ROOT.key(&[FORMER, service])
+}
+
+pub fn all_former() -> Range {
+    ROOT.below(&[FORMER])
 }
 
 pub fn departure(service: &str, id: &str) -> Vec<u8> {

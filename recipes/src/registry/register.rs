@@ -300,6 +300,7 @@ impl<P: Primitives> Registry<P> {
         // A service is listed through its policy's key, which is removed with the last instance.
         if state.policy.is_none() {
             step.put(policy, &ServicePolicy::default(), NO_LEASE);
+            super::former::keep(&mut step, &registration.service);
         }
 
         // Unless the existing `alive` key stays, attach one to the record's lease.

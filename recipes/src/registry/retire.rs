@@ -27,11 +27,12 @@ impl<P: Primitives> Registry<P> {
         let range = keys::service(service);
         let policy = keys::policy(service);
         let losses = keys::losses(service);
+        let former = keys::former(service);
         let departures = keys::departures(service);
 
         let mut attempts = Attempts::default();
         loop {
-            let (revision, singles) = read_keys(&self.primitives, [&policy, &losses]).await?;
+            let (revision, singles) = read_keys(&self.primitives, [&policy, &losses, &former]).await?;
             let mut exists = singles.iter().any(Option::is_some);
             let mut is_in_use = false;
             let visit = |kv: KeyValue| {
@@ -51,6 +52,7 @@ impl<P: Primitives> Registry<P> {
             step.delete_range(departures.clone());
             step.delete(policy.clone());
             step.delete(losses.clone());
+            step.delete(former.clone());
             if step.commit(&self.primitives).await?.is_some() {
                 exists |= self.delete_host_drains(|drain| drain.service == service).await?;
                 return Ok(if exists { Outcome::Retired } else { Outcome::NotFound });

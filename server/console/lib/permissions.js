@@ -14,8 +14,20 @@ export class Permissions {
   /** @type {Permission[] | undefined} as the server states them; undefined if there is no restriction */
   granted;
 
+  /** Whether a limited user has the role `tenure:operator`. */
+  isOperator = false;
+
   get isRoot() {
     return this.granted === undefined;
+  }
+
+  /**
+   * Returns whether the user may act against the holders of these ranges, as by Break or Retire.
+   *
+   * @param {...Range} ranges
+   */
+  mayOperate(...ranges) {
+    return this.isRoot || (this.isOperator && ranges.every((range) => this.allow("WRITE", range)));
   }
 
   /**

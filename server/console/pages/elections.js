@@ -336,7 +336,7 @@ function failovers(terms) {
 function deposing({ cluster, permissions }, name, term) {
   return {
     label: "Depose",
-    isPermitted: permissions.isRoot,
+    isPermitted: permissions.mayOperate(below("election", { name })),
     isDestructive: true,
     says: [`Removes ${term.leader?.id} as leader of ${name} (epoch ${term.epoch}) without letting it finish its work. For a graceful change, transfer leadership to a candidate below.`, warning(name)],
     fields: [REASON],

@@ -177,7 +177,7 @@ function hostActions(context, { name, instances, drains }, { services = [], isCu
   const undrained = new Set(writable.filter(({ drain }) => !drain?.persistent));
   const drained = writable.filter(({ drain }) => drain && !drain.own);
   const own = writable.filter(({ drain }) => drain?.own);
-  const kept = drains.filter(({ service }) => (service ? permissions.allow("WRITE", below("registry", { name: service })) : permissions.isRoot));
+  const kept = drains.filter(({ service }) => (service ? permissions.allow("WRITE", below("registry", { name: service })) : permissions.mayOperate(below("registry"))));
   const emptied = services.filter((service) => service.routable > 0 && service.instances.every((one) => !one.routable || undrained.has(one)));
   const limited = !permissions.isRoot && ` Only services that ${cluster.user} may write are affected.`;
 

@@ -1,6 +1,7 @@
 /** Shows problems with their remedies, and retires their subjects. */
 
 import { h } from "../lib/dom.js";
+import { below } from "../lib/keys.js";
 import { link, state, time } from "../lib/parts.js";
 import { count } from "../lib/text.js";
 
@@ -59,7 +60,7 @@ export function problemRow(context, problem) {
 function retiring({ cluster, permissions }, { kind, name }) {
   return {
     label: "Retire",
-    isPermitted: permissions.isRoot,
+    isPermitted: permissions.mayOperate(kind === "host" ? below("registry") : below({ election: "election", service: "registry" }[String(kind)] ?? "lock", { name })),
     isDestructive: true,
     says: `Use this if the ${kind} ${name} is gone for good. It deletes ${RETIRABLE.get(kind)}.`,
     run: async () => {

@@ -212,7 +212,7 @@ function breaking(context, name, holder, { lock, waiters = [], policy = {} }) {
   const future = others > 0 || next?.locks?.length > 1 ? "is first in the queue" : `acquires it ${delay > 0 ? `after a delay of ${span(delay)}` : "next"}`;
   return {
     label: "Break",
-    isPermitted: context.permissions.isRoot,
+    isPermitted: context.permissions.mayOperate(below("lock", { name })),
     isDestructive: true,
     says: [
       `Revokes ${name} from ${holderName} (token ${holder.token}). `,

@@ -236,7 +236,7 @@ export function instanceTable(context, owner, checkOf) {
 function ending({ cluster, permissions }, service, protection) {
   return {
     label: "End protection",
-    isPermitted: permissions.isRoot,
+    isPermitted: permissions.mayOperate(below("registry", { name: service })),
     isDestructive: true,
     says: `Immediately marks the unresponsive instances of ${service} as lost (${count(protection.lost, "instance")} when protection started). They will receive no more traffic.`,
     fields: [{ name: "name", label: `Type ${service} to confirm`, must: service }],

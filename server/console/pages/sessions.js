@@ -99,7 +99,7 @@ export function session(context, name) {
           ["Open for", ago(opened_unix_ms)],
           .../** @type {[string, string][]} */ (Object.entries(labels)),
         ]),
-        actions.button("session", killing(context, id, who(labels, name), belongings.length)),
+        actions.button("session", killing(context, id, who(labels, name), belongings)),
         actions.form("session"),
         section("Attached resources", belongings.length > 0 ? table.view(belongings) : empty("None.")),
         command,
@@ -124,15 +124,15 @@ function past(ended) {
  * @param {Context} context
  * @param {string} id
  * @param {string} name
- * @param {number} number
+ * @param {{key: string}[]} belongings
  * @returns {import("../lib/actions.js").Action}
  */
-function killing({ cluster, permissions }, id, name, number) {
+function killing({ cluster, permissions }, id, name, belongings) {
   return {
     label: "Kill",
-    isPermitted: permissions.isRoot,
+    isPermitted: permissions.mayOperate(...belongings.map(({ key }) => ({ key }))),
     isDestructive: true,
-    says: `Ends the session of ${name} and deletes its ${count(number, "key")}. Its instances are lost, and its locks and leaderships pass to their successors.`,
+    says: `Ends the session of ${name} and deletes its ${count(belongings.length, "key")}. Its instances are lost, and its locks and leaderships pass to their successors.`,
     fields: [REASON],
     run: async ({ reason }) => {
       const { killed, max_wait_s } = await cluster.call("/v1/sessions/kill", { session: id, reason, by: cluster.user || "console" });

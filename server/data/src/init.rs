@@ -1,7 +1,7 @@
 //! Builds the state with which `tenure init` founds a cluster. It has the form of a backup of no
 //! cluster, so that a founding follows the rules of a recovery.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use prost::Message;
@@ -20,14 +20,17 @@ use crate::apply::Batch;
 use crate::data_dir::{DataDir, read_message};
 use crate::{load, recovery};
 
-/// Returns a backup without keys. Unless `administrators` is empty, it must include `root`, and
-/// authentication is enabled. These users have the role `root` and no password.
-pub fn empty_backup(administrators: &BTreeSet<&str>) -> Result<Vec<u8>, Fatal> {
+/// The first users, each with its role.
+pub type Users = BTreeMap<String, String>;
+
+/// Returns a backup without keys. Unless `users` is empty, it must include `root`, and authentication
+/// is enabled. The users have no passwords.
+pub fn empty_backup(users: &Users) -> Result<Vec<u8>, Fatal> {
     let store = Store::in_memory(&Memory::default(), StoreOptions::default());
     let mut machine = Machine::new(0);
 
     let mut batch = Batch::new(&mut machine, &store, 0);
-    for operation in enable_authentication(administrators) {
+    for operation in enable_authentication(users) {
         let command = Command { operation: Some(operation), ..Command::default() };
         let mut execution = Execution::new(Position { term: 1, index: 1 }, command);
         while !batch.step(&mut execution, &mut { Effort::STEP })? {}
@@ -47,39 +50,39 @@ pub fn empty_backup(administrators: &BTreeSet<&str>) -> Result<Vec<u8>, Fatal> {
     Ok(backup)
 }
 
-/// Returns the administrators of the seed in `path`, if `tenure init` has written it and no member has
+/// Returns the users of the seed in `path`, if `tenure init` has written it and no member has
 /// used it. Returns `None` for any other directory, and for one that is locked or unreadable.
-pub fn unused_seed(path: &Path) -> Option<Vec<String>> {
+pub fn unused_seed(path: &Path) -> Option<Users> {
     // An unused seed still has this file, because a member removes it before it serves.
     read_message::<StoredSeed>(path, recovery::SEED).ok()?.filter(|seed| seed.is_initial)?;
 
     let data_dir = DataDir::open(&Files, path).ok()?;
     let store = Store::open(&data_dir.state_dir(), StoreOptions::default()).ok()?;
     let machine = load::machine(&store, 0).ok()?;
-    Some(machine.auth().users().map(str::to_owned).collect())
+    let auth = machine.auth();
+    auth.users().map(|name| Some((name.to_owned(), auth.user(name)?.roles.first()?.clone()))).collect()
 }
 
-fn enable_authentication(administrators: &BTreeSet<&str>) -> Vec<Operation> {
-    if administrators.is_empty() {
+fn enable_authentication(users: &Users) -> Vec<Operation> {
+    if users.is_empty() {
         return Vec::new();
     }
 
     let mut changes = Vec::new();
-    for &name in administrators {
+    for (name, role) in users {
         changes.push(Change::UserAdd(UserAdd {
-            name: name.to_owned(),
+            name: name.clone(),
             no_password: true,
             ..UserAdd::default()
         }));
-        changes.push(Change::UserGrantRole(AuthUserGrantRoleRequest {
-            user: name.to_owned(),
-            role: ROOT.to_owned(),
-        }));
+        changes
+            .push(Change::UserGrantRole(AuthUserGrantRoleRequest { user: name.clone(), role: role.clone() }));
     }
     // The first login draws the key that signs tokens, so equal flags give equal seeds.
     changes.push(Change::Enable(AuthEnable::default()));
 
-    let raise = Operation::LevelRaise(LevelRaise { level: level::AUTH, ..LevelRaise::default() });
+    let level = if users.values().all(|role| role == ROOT) { level::AUTH } else { level::BUILT_IN_ROLES };
+    let raise = Operation::LevelRaise(LevelRaise { level, ..LevelRaise::default() });
     let changes =
         changes.into_iter().map(|change| Operation::AuthChange(AuthChange { change: Some(change) }));
     std::iter::once(raise).chain(changes).collect()

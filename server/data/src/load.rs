@@ -1,10 +1,12 @@
 //! Rebuilds a member's machine from its store, and checks that store and log fit together.
 
+use bytes::Bytes;
 use prost::Message;
 use tenure_disk::store::Store;
 use tenure_disk::wal::{LogId, Wal};
 use tenure_proto::internal::{Applied, LogPosition};
-use tenure_state::{Fatal, Load, Machine, Revision};
+use tenure_proto::mvccpb::KeyValue;
+use tenure_state::{Fatal, Load, Machine, Records, Revision};
 
 /// Number of records between two progress messages, about one second's worth.
 const PROGRESS_RECORDS: u64 = 1_000_000;
@@ -95,4 +97,13 @@ fn truncate_conflicting(wal: &Wal, installed: LogId) {
         );
         wal.truncate_after(Some(installed.index - 1));
     }
+}
+
+/// Returns the current value of a key, or `None` if it does not exist.
+pub(crate) fn value(machine: &Machine, records: &dyn Records, key: &[u8]) -> Result<Option<Bytes>, Fatal> {
+    let Some(history) = machine.index().get(key).filter(|history| history.live().is_some()) else {
+        return Ok(None);
+    };
+    let record = KeyValue::decode(machine.index().record(history, records)?);
+    Ok(Some(record.map_err(|error| Fatal(format!("cannot decode a record: {error}")))?.value))
 }

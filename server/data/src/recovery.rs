@@ -6,18 +6,21 @@
 //! ```
 //!
 //! A *timeline* has a random cluster id, so nothing that a client remembers goes back under one id.
-//! Its first state has no log entry of its own and no new kind of key, so it needs no feature level,
-//! and earlier versions can run on the result.
+//! Its first state has no log entry of its own, and no kind of key above the feature level of its data,
+//! so earlier versions can run on the result.
 
 mod holders;
 mod seed;
 mod succession;
+mod sync_keys;
 mod timeline;
+mod withheld;
 
 pub use holders::{HOLDER_TTL_MAX_S, Holders};
 pub(crate) use seed::SEED;
 pub use seed::{Flags, Seed, Source, is_unfinished, write_seed_file};
-pub use succession::{replaces, supersedes};
+pub use succession::{replaced_by_restore, replaces, supersedes};
+pub use sync_keys::SyncKey;
 pub use timeline::{begin, copy_timeline, resume, stored_timeline};
 
 use std::io;

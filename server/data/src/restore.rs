@@ -94,7 +94,7 @@ pub fn restore(plan: &Plan, verified: &VerifiedBackup, input: impl Read) -> Resu
     let data_dir = DataDir::for_restore(&*disk, &plan.data_dir)?;
     let store = Store::open(&data_dir.state_dir(), StoreOptions::default())?;
     copy_state(store.begin_install()?, verified, input, &applied)?;
-    let holders = Holders::read(&verified.machine, &store);
+    let holders = Holders::read(&verified.machine, &store, None);
     drop(store);
 
     let log_dir = plan.wal_dir.clone().unwrap_or_else(|| data_dir.log_dir());
@@ -114,6 +114,13 @@ fn warnings(plan: &Plan, verified: &VerifiedBackup) -> Vec<&'static str> {
     let mut warnings = Vec::new();
     if freshness == Freshness::Unconfirmed {
         warnings.push("no quorum confirmed that this backup was current; check whether a later one exists");
+    }
+
+    if !verified.machine.auth().is_enabled() {
+        warnings.push(
+            "this backup has no authentication, so any client can read and change the restored data; to \
+             enable it, start the members with --initial-auth or a root password, or run `tenure auth enable`",
+        );
     }
 
     if verified.machine.revision().0 >= raise::TICKS.end {
@@ -173,12 +180,13 @@ fn describe_seed(plan: &Plan, verified: &VerifiedBackup) -> StoredSeed {
     }
 
     let members = machine.members().iter().map(|member| member.id).collect();
-    let latest = ReplacedCluster { cluster: head.cluster, members, has_other_members: true };
+    let latest =
+        ReplacedCluster { cluster: head.cluster, members, has_other_members: true, is_presumed: false };
     let lineage: Vec<_> = std::iter::once(latest).chain(head.replaced.iter().cloned()).collect();
     let replaced = match plan.replaces {
         Some(ClusterId(cluster)) if cluster == head.cluster => lineage.clone(),
         Some(ClusterId(cluster)) => {
-            vec![ReplacedCluster { cluster, members: Vec::new(), has_other_members: true }]
+            vec![ReplacedCluster { cluster, has_other_members: true, ..ReplacedCluster::default() }]
         }
         None => Vec::new(),
     };

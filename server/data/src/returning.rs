@@ -129,7 +129,7 @@ impl Returning {
         let peer = self.members.iter().find(|member| Address::parse(&member.peer_urls) == *address);
 
         peer.zip(description.timeline.as_ref()).is_some_and(|(peer, timeline)| {
-            replaces(timeline, MemberId(description.member), self.cluster, MemberId(peer.id))
+            replaces(timeline, MemberId(description.member), self.cluster, MemberId(peer.id), Some(address))
                 || supersedes(timeline, self.timeline.as_ref())
         })
     }

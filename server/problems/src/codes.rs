@@ -104,6 +104,13 @@ codes! {
         "run `tenure auth enable`, or remove that setting";
     DnsEmpty "dns-empty" Warning Member
         "restart it with --dns-names and the prefixes to expose, or with --dns-names '*' for all";
+    OutdatedSyncKey "outdated-sync-key" Warning Cluster
+        "if the primary may have changed, stop Patroni on all nodes but the latest primary; then delete the key, \
+         which Patroni writes again; see \"After a restore\" in docs/guides/patroni.md";
+    ServiceDnsCollision "service-dns-collision" Warning Service
+        "rename one of the two; if the other is gone for good, free its name with `tenure retire service`";
+    ElectionDnsCollision "election-dns-collision" Warning Election
+        "rename one of the two; if the other is gone for good, free its name with `tenure retire election`";
     ElectionUnstable "election-unstable" Warning Election
         "see `tenure history {}` for how the terms ended, and the leaders' logs for the cause";
     ElectionDegraded "election-degraded" Warning Election
@@ -154,6 +161,8 @@ codes! {
         "find the holder with `tenure why {}`; if it hangs, stop it or use `tenure break`";
     MemberUnstarted "member-unstarted" Warning Member
         "start it with an empty data directory, or run `tenure member remove {}`";
+    SharedNode "shared-node" Warning Cluster
+        "move one of them to another node, and keep them apart, as with the chart's oneMemberPerNode";
     EvenVoters "even-voters" Warning Cluster
         "add a member with `tenure member add`, or remove one, but none that runs while another does not";
     MixedVersions "mixed-versions" Warning Cluster

@@ -205,7 +205,7 @@ impl Examination {
             }
             InternalKey::Election(
                 name,
-                ElectionKey::Timer(Timer::Delay | Timer::Settle | Timer::Revocation),
+                ElectionKey::Timer(Timer::Delay | Timer::Settle | Timer::Revocation | Timer::Recovery),
             ) => {
                 elections.named(name).is_pausing = true;
             }

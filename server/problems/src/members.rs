@@ -53,10 +53,11 @@ pub struct Member {
 }
 
 /// The codes that [`examine`] decides.
-pub const CODES: [Code; 16] = [
+pub const CODES: [Code; 17] = [
     Code::Corrupt,
     Code::NoSpace,
     Code::LowSpace,
+    Code::SharedNode,
     Code::EvenVoters,
     Code::MixedVersions,
     Code::OldBackup,
@@ -81,6 +82,7 @@ pub fn examine(
 ) -> Vec<Problem> {
     let mut problems = Vec::from_iter(alarms.iter().filter_map(|alarm| of_alarm(alarm, members)));
     problems.extend(low_space(members));
+    problems.extend(shared_nodes(members));
     problems.extend(even_voters(members));
     problems.extend(mixed_versions(members));
     problems.extend(old_backup(members, limits.max_backup_age_s as f64, now_s));
@@ -149,6 +151,20 @@ fn low_space(members: &[Member]) -> Option<Problem> {
     );
     let problem = Problem::new(Code::LowSpace, "", predicate).error_if(percent >= QUOTA_ERROR_PERCENT);
     (percent >= QUOTA_WARNING_PERCENT).then_some(problem)
+}
+
+fn shared_nodes(members: &[Member]) -> impl Iterator<Item = Problem> {
+    let mut voters_by_node: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    for voter in members.iter().filter(|member| !member.is_learner && !member.facts.node_name.is_empty()) {
+        voters_by_node.entry(&voter.facts.node_name).or_default().push(voter.label());
+    }
+
+    voters_by_node.into_iter().filter(|(_, names)| names.len() > 1).map(|(node, mut names)| {
+        names.sort_unstable();
+        let predicate =
+            format!("has the voters {} on one node, {node}, so they can fail together", names.join(", "));
+        Problem::new(Code::SharedNode, "", predicate)
+    })
 }
 
 /// A member that has not started is part of a change that is still in progress.

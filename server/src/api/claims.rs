@@ -3,7 +3,7 @@
 //!
 //! - Reading about a lock, election or service needs READ on its keys.
 //! - Using it needs WRITE on its keys, and a session of the caller's own.
-//! - Acting against other users, and setting policies, needs the role `root`.
+//! - Acting against other users, and setting policies, needs WRITE and the operator's role, or `root`.
 
 use std::future::Future;
 
@@ -14,6 +14,7 @@ use tenure_proto::job::Record;
 use tenure_proto::tenure::v1::history_entry::Kind;
 use tenure_recipes::etcd::line;
 use tenure_recipes::{ROOT, Root, check};
+use tenure_state::auth;
 use tonic::Status;
 
 use crate::api::streams::ResponseStream;
@@ -91,6 +92,25 @@ pub fn to_run_job(name: &str) -> Claims {
 /// Returns the permission for administrative operations, which require the role `root`.
 pub fn to_administer() -> Claims {
     Claims { root: true, ..Claims::default() }
+}
+
+/// Returns the permission for an operator's action on the names that `involved` claims.
+pub fn to_operate(involved: Claims) -> Claims {
+    Claims { root: true, or_role: auth::OPERATOR.to_owned(), ..involved }
+}
+
+/// Returns the permission to end other users' grants. Only `root` may let a successor skip the wait.
+pub fn to_revoke(involved: Claims, skip_delay: bool) -> Claims {
+    if skip_delay { to_administer() } else { to_operate(involved) }
+}
+
+/// Returns the permission for an operator's action on a host, which involves all services.
+pub fn to_operate_host() -> Claims {
+    to_operate(for_keys(vec![write_claim(ROOT.starting(&[SERVICE], ""))]))
+}
+
+pub fn to_save_backups() -> Claims {
+    Claims { or_role: auth::BACKUP.to_owned(), ..to_administer() }
 }
 
 /// Returns the permissions to queue for an etcd lock or election: read and write access to the keys

@@ -146,6 +146,11 @@ fn from_membership_error(refused: Refused) -> Status {
         Refused::NotALearner => (Code::FailedPrecondition, EtcdError::NotALearner),
         Refused::LearnerNotReady => (Code::FailedPrecondition, EtcdError::LearnerNotReady),
         Refused::BadPeerUrls => (Code::InvalidArgument, EtcdError::BadPeerUrls),
+        Refused::HostRunsCopy => {
+            let text = "tenure: a cluster that was recovered from this one runs at these peer URLs, and would \
+                        stop this cluster's members; stop it and move its data directory aside, then retry";
+            return ErrorKind::Refused.status(Code::FailedPrecondition, text);
+        }
     };
     ErrorKind::Refused.status(code, error)
 }

@@ -146,6 +146,7 @@ fn collect_membership_flags(clustering: &ClusteringFlags, errors: &mut ErrorColl
         learners_max: usize::from(clustering.max_learners),
         feature_level_max,
         leader_priority: clustering.leader_priority,
+        node_name: clustering.node_name.clone().unwrap_or_default(),
     }
 }
 
@@ -310,6 +311,8 @@ fn check_raft_timing(heartbeat: Duration, election: Duration) -> Result<(), Stri
 fn parse_limit_flags(flags: &LimitFlags, warnings: &mut Vec<String>) -> Result<Limits, Error> {
     const MIB: u64 = 1 << 20;
     const GIB: u64 = 1 << 30;
+    /// A smaller quota has room for no lock.
+    const QUOTA_WARNING_BYTES: u64 = 1_024;
 
     if !(1..=Limits::REQUEST_BYTES_LIMIT).contains(&flags.max_request_bytes) {
         return Err(Error::check(format!(
@@ -335,6 +338,11 @@ fn parse_limit_flags(flags: &LimitFlags, warnings: &mut Vec<String>) -> Result<L
             "--max-response-bytes is below --max-request-bytes, so the largest values cannot be read"
                 .to_owned(),
         );
+    }
+
+    let quota = flags.quota_backend_bytes;
+    if quota > 0 && quota.unsigned_abs() < QUOTA_WARNING_BYTES {
+        warnings.push(format!("--quota-backend-bytes is only {quota} bytes; add a unit, as in {quota}GiB"));
     }
 
     let budget_min = Limits::request_budget_min(flags.max_request_bytes);

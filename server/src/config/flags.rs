@@ -187,6 +187,10 @@ pub(super) struct ClusteringFlags {
     /// priority once that voter has stayed in sync for ten election timeouts. Not in etcd.
     #[arg(long, default_value = "0", value_name = "NUMBER")]
     pub leader_priority: u32,
+    /// Name of the machine or Kubernetes node on which this member runs. Voters with the same name are
+    /// reported as a problem. Not in etcd.
+    #[arg(long, value_name = "NAME")]
+    pub node_name: Option<String>,
     /// Revision after a recovery or a migration, and before each leader's first grant: `clock` (below
     /// 10^14) or `microseconds` (16 digits). A number skips that many, and none for a grant, for clients
     /// that keep revisions in 32 bits. Not in etcd.
@@ -282,8 +286,8 @@ pub(super) struct DnsFlags {
     /// all, or none if authentication is enabled]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "NAMES", value_parser = parse_names)]
     pub dns_names: Names,
-    /// Time without a leader after which DNS queries get SERVFAIL, so that resolvers use another
-    /// member; 0 means no limit [default: 5s for the leaders of elections, and 0 for other names]
+    /// Time without a leader after which all DNS queries get SERVFAIL; 0 always answers, and at once
+    /// [default: after 5s, names of leaders get SERVFAIL, and others are answered half a second late]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub dns_max_stale: Option<Duration>,
 }

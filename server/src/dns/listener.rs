@@ -4,6 +4,7 @@
 //! |----------------------|-------------------------------------------------------------|
 //! | UDP queries          | [`UDP_QUERIES_MAX`] in progress, then the socket's buffer   |
 //! | TCP connections      | [`CONNECTIONS_MAX`], each with one query at a time          |
+//! | late responses       | their [`Room`]; further ones are sent at once               |
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -12,10 +13,12 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::tcp::ReadHalf;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 use super::DnsServer;
+use super::late::{Reply, Room};
 use super::message::Transport;
 use super::udp::{Route, Socket};
 use crate::runtime::offload::{self, Lane};
@@ -49,12 +52,13 @@ impl DnsListener {
 
     /// Serves queries until this future is dropped.
     pub(super) async fn serve(self, dns: &Arc<DnsServer>) {
-        futures::future::join(serve_udp(dns, &self.udp), serve_tcp(dns, &self.tcp)).await;
+        let room = Room::default();
+        futures::future::join(serve_udp(dns, &self.udp, room.clone()), serve_tcp(dns, &self.tcp, room)).await;
     }
 }
 
 /// Serves UDP queries, up to [`UDP_QUERIES_MAX`] at a time.
-async fn serve_udp(dns: &Arc<DnsServer>, socket: &Socket) {
+async fn serve_udp(dns: &Arc<DnsServer>, socket: &Socket, room: Room) {
     let queries = stream::unfold(vec![0; QUERY_BYTES_MAX], |mut buffer| async move {
         loop {
             // Yield, because each query may take a millisecond and hundreds may be waiting.
@@ -67,17 +71,19 @@ async fn serve_udp(dns: &Arc<DnsServer>, socket: &Socket) {
     });
 
     let serve_query = |(packet, route): (Vec<u8>, Route)| async move {
-        let response = respond(dns, packet, route.client.ip(), Transport::Udp).await;
-        if let Some(response) = response {
-            // A client retries if the response is lost.
-            let _ = socket.send(&response, route).await;
-        }
+        Some((respond(dns, packet, route.client.ip(), Transport::Udp).await?, route))
     };
-    queries.for_each_concurrent(UDP_QUERIES_MAX, serve_query).await;
+    let replies = queries.map(serve_query).buffer_unordered(UDP_QUERIES_MAX).filter_map(std::future::ready);
+
+    let mut responses = room.release(replies.boxed()).boxed();
+    while let Some((response, route)) = responses.next().await {
+        // A client retries if the response is lost.
+        let _ = socket.send(&response, route).await;
+    }
 }
 
 /// Accepts TCP connections. Those beyond [`CONNECTIONS_MAX`] are closed immediately.
-async fn serve_tcp(dns: &Arc<DnsServer>, listener: &TcpListener) {
+async fn serve_tcp(dns: &Arc<DnsServer>, listener: &TcpListener, room: Room) {
     let mut connections = JoinSet::new();
     loop {
         let Ok((socket, client)) = listener.accept().await else {
@@ -89,37 +95,46 @@ async fn serve_tcp(dns: &Arc<DnsServer>, listener: &TcpListener) {
         while connections.try_join_next().is_some() {}
 
         if connections.len() < CONNECTIONS_MAX {
-            connections.spawn(serve_connection(dns.clone(), socket, client.ip()));
+            connections.spawn(serve_connection(dns.clone(), socket, client.ip(), room.clone()));
         }
     }
 }
 
-/// Serves the length-prefixed queries of a TCP connection. An error means that the client has
-/// disconnected or timed out. A query that is too large also fails the connection. An ignored
-/// packet closes it without an error.
-async fn serve_connection(dns: Arc<DnsServer>, mut socket: TcpStream, client: IpAddr) -> io::Result<()> {
-    loop {
-        let read_query = async {
-            let length = usize::from(socket.read_u16().await?);
-            if length > QUERY_BYTES_MAX {
-                return Err(io::ErrorKind::InvalidData.into());
-            }
-            let mut packet = vec![0; length];
-            socket.read_exact(&mut packet).await?;
-            Ok::<_, io::Error>(packet)
-        };
-        let packet = tokio::time::timeout(IDLE_TIMEOUT, read_query).await??;
-
-        let Some(response) = respond(&dns, packet, client, Transport::Tcp).await else {
-            return Ok(());
-        };
-        let length = u16::try_from(response.len()).map_err(io::Error::other)?;
-        let message = [&length.to_be_bytes()[..], &response].concat();
-        tokio::time::timeout(IDLE_TIMEOUT, socket.write_all(&message)).await??;
-
+/// Serves the length-prefixed queries of a TCP connection, until the client disconnects, times out,
+/// or sends a packet that is too large or is ignored.
+async fn serve_connection(
+    dns: Arc<DnsServer>,
+    mut socket: TcpStream,
+    client: IpAddr,
+    room: Room,
+) -> io::Result<()> {
+    let (reader, mut writer) = socket.split();
+    let dns = &dns;
+    let replies = stream::unfold(reader, |mut reader| async move {
         // A client that pipelines queries must not monopolize the thread.
         tokio::task::yield_now().await;
+        let packet = tokio::time::timeout(IDLE_TIMEOUT, read_query(&mut reader)).await.ok()?.ok()?;
+        Some(((respond(dns, packet, client, Transport::Tcp).await?, ()), reader))
+    });
+
+    let mut responses = room.release(replies.boxed()).boxed();
+    while let Some((response, ())) = responses.next().await {
+        let length = u16::try_from(response.len()).map_err(io::Error::other)?;
+        let message = [&length.to_be_bytes()[..], &response].concat();
+        tokio::time::timeout(IDLE_TIMEOUT, writer.write_all(&message)).await??;
     }
+    Ok(())
+}
+
+async fn read_query(reader: &mut ReadHalf<'_>) -> io::Result<Vec<u8>> {
+    let length = usize::from(reader.read_u16().await?);
+    if length > QUERY_BYTES_MAX {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+
+    let mut packet = vec![0; length];
+    reader.read_exact(&mut packet).await?;
+    Ok(packet)
 }
 
 /// Runs [`DnsServer::respond`] as a job that leaves the runtime thread if it reads much data.
@@ -128,7 +143,7 @@ async fn respond(
     packet: Vec<u8>,
     client: IpAddr,
     transport: Transport,
-) -> Option<Vec<u8>> {
+) -> Option<Reply> {
     let dns = dns.clone();
     offload::run(Lane::Bulk, async move { dns.respond(&packet, client.to_canonical(), transport).await })
         .await

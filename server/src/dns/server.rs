@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures::future::{join, join_all};
 use hickory_proto::op::ResponseCode;
 
+use super::late::Reply;
 use super::message::{Request, Response, Transport};
 use super::{AGE, Dns, DnsListener};
 use crate::metrics::Registry;
@@ -48,19 +49,15 @@ impl DnsServer {
     }
 
     /// Returns the response to a packet, or `None` if the packet is ignored.
-    pub(super) async fn respond(
-        &self,
-        packet: &[u8],
-        client: IpAddr,
-        transport: Transport,
-    ) -> Option<Vec<u8>> {
+    pub(super) async fn respond(&self, packet: &[u8], client: IpAddr, transport: Transport) -> Option<Reply> {
         if let Some(dns) = self.dns.get() {
             return dns.respond(packet, client, transport).await;
         }
 
-        match Request::parse(packet, transport) {
+        let packet = match Request::parse(packet, transport) {
             Ok(request) => request.encode(&Response::empty(ResponseCode::ServFail)),
             Err(error_response) => error_response,
-        }
+        };
+        packet.map(Reply::prompt)
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tenure_data::founding::{Candidate, Decision, Response, Search, Wait};
 use tenure_data::ids::{ClusterId, MemberId};
+use tenure_data::recovery::Holders;
 use tenure_data::urls::Address;
 use tenure_proto::internal::{ClusterDescription, DescribeRequest, Vacancy};
 use tenure_recipes::job::format_time;
@@ -45,9 +46,10 @@ impl Inquiry<'_> {
     /// Repeats a seed's inquiry until the decision is not to wait. A seed is refused only if it is the
     /// sole member of its list; one of several waits for the operator to stop the others.
     ///
-    /// The decision to found a cluster must last for `hold`. While a member is silent, it must also
-    /// last for a grace period: the slowest member to start may be the one with the data.
-    pub async fn decide(&self, candidate: &Candidate, hold: Duration) -> (Decision, Vec<Response>) {
+    /// The decision to found a cluster must last for the wait of `holders`. While a member is silent, it
+    /// must also last for a grace period: the slowest member to start may be the one with the data.
+    pub async fn decide(&self, candidate: &Candidate, holders: &Holders) -> (Decision, Vec<Response>) {
+        let hold = holders.wait;
         let mut search = Search::new(candidate.clone(), true);
         let mut delay = Duration::ZERO;
         let mut decided_since_ms = None;
@@ -64,7 +66,7 @@ impl Inquiry<'_> {
                 }
                 Decision::Found if self.elapsed(since_ms) < hold.max(self.grace(candidate, &responses)) => {
                     if since.is_none() {
-                        self.report_hold(hold);
+                        self.report_hold(holders);
                     }
                     decided_since_ms = Some(since_ms);
                 }
@@ -106,7 +108,7 @@ impl Inquiry<'_> {
                 ),
                 Decision::Refuse(..) if self.elapsed(since_ms) < refusal_grace => {
                     refused_since_ms = Some(since_ms);
-                    self.report_hold(Duration::ZERO);
+                    self.report_hold(&Holders::default());
                 }
                 _ => return (decision, responses),
             }
@@ -166,15 +168,21 @@ impl Inquiry<'_> {
         std::future::pending().await
     }
 
-    fn report_hold(&self, hold: Duration) {
+    fn report_hold(&self, holders: &Holders) {
+        let hold = holders.wait;
         if hold.is_zero() {
             return self.readiness.set_waiting("waiting briefly for the members that have not responded");
         }
 
         let end_s = (Duration::from_millis(self.clock.unix_ms()).saturating_add(hold)).as_secs();
+        let cause = holders
+            .long_wait
+            .as_ref()
+            .map(|cause| format!("; it takes that long {cause}"))
+            .unwrap_or_default();
         self.readiness.set_delayed(format!(
             "waiting {} s before the recovered cluster starts, until {}, so that all former holders of locks and \
-             leaders of elections have stopped",
+             leaders of elections have stopped{cause}",
             hold.as_secs_f64(),
             format_time(end_s.try_into().unwrap_or(i64::MAX))
         ));

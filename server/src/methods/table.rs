@@ -47,7 +47,7 @@ const fn columns(rpc: Rpc) -> Columns {
         SessionsClose            => (SESSION,     Session,     BULK,    Ordinary, Checked,   Voters,   Held),
         SessionsGet              => (READ_LEASE,  Read,        LISTING, Ordinary, Checked,   Voters,   Held),
         SessionsList             => (LIST,        Read,        LISTING, Ordinary, Checked,   Voters,   Held),
-        SessionsKill             => (Root,        Admin,       BULK,    Ordinary, Checked,   Voters,   Held),
+        SessionsKill             => (KILL,        Admin,       BULK,    Ordinary, Checked,   Voters,   Held),
 
         LocksAcquire             => (HOLD,        Acquisition, BULK,    Queued,   Checked,   Voters,   Held),
         LocksRelease             => (HOLD,        Session,     URGENT,  Ordinary, Checked,   Voters,   Held),
@@ -60,7 +60,7 @@ const fn columns(rpc: Rpc) -> Columns {
         LocksCheckToken          => (READ,        Read,        BULK,    Ordinary, Checked,   Voters,   Held),
         LocksTokenFloor          => (READ,        Read,        BULK,    Ordinary, Checked,   Voters,   Held),
         LocksRequestRelease      => (WRITE,       Admin,       BULK,    Ordinary, Checked,   Voters,   Held),
-        LocksBreak               => (Root,        Admin,       BULK,    Ordinary, Checked,   Voters,   Held),
+        LocksBreak               => (REVOKE,      Admin,       BULK,    Ordinary, Checked,   Voters,   Held),
         LocksPolicy              => (POLICY,      Admin,       BULK,    Ordinary, Checked,   Voters,   Held),
 
         ElectionsStand           => (HOLD,        Acquisition, BULK,    Ordinary, Checked,   Voters,   Held),
@@ -74,8 +74,8 @@ const fn columns(rpc: Rpc) -> Columns {
         ElectionsHistory         => (READ,        Read,        BULK,    Ordinary, Checked,   Voters,   Held),
         ElectionsList            => (LIST,        Read,        LISTING, Ordinary, Checked,   Voters,   Held),
         ElectionsTransfer        => (TRANSFER,    Admin,       BULK,    Ordinary, Checked,   Voters,   Held),
-        ElectionsDepose          => (Root,        Admin,       BULK,    Ordinary, Checked,   Voters,   Held),
-        ElectionsDelete          => (Root,        Admin,       BULK,    Ordinary, Checked,   Voters,   Held),
+        ElectionsDepose          => (REVOKE,      Admin,       BULK,    Ordinary, Checked,   Voters,   Held),
+        ElectionsDelete          => (OPERATE,     Admin,       BULK,    Ordinary, Checked,   Voters,   Held),
         ElectionsPolicy          => (POLICY,      Admin,       BULK,    Ordinary, Checked,   Voters,   Held),
 
         ProblemsList             => (User,        Read,        None,    Ordinary, Checked,   Members,  Held),
@@ -98,8 +98,8 @@ const fn columns(rpc: Rpc) -> Columns {
         RegistryListServices     => (LIST,        Read,        LISTING, Ordinary, Budgeted,  Voters,   Held),
         RegistryWatch            => (LIST,        Read,        BULK,    Ordinary, Checked,   Voters,   Held),
         RegistryInspectChecks    => (READ,        Read,        BULK,    Ordinary, Checked,   Voters,   Held),
-        RegistrySetServicePolicy => (Root,        Admin,       BULK,    Ordinary, Checked,   Voters,   Held),
-        RegistryEndProtection    => (Root,        Admin,       BULK,    Ordinary, Checked,   Voters,   Held),
+        RegistrySetServicePolicy => (SET_SERVICE, Admin,       BULK,    Ordinary, Checked,   Voters,   Held),
+        RegistryEndProtection    => (OPERATE,     Admin,       BULK,    Ordinary, Checked,   Voters,   Held),
 
         ClusterMemberList        => (User,        Read,        None,    Ordinary, Checked,   Voters,   Served),
         MembersProbe             => (Anyone,      Read,        None,    Renewal,  Checked,   Voters,   Held),
@@ -111,7 +111,7 @@ const fn columns(rpc: Rpc) -> Columns {
         MaintenanceStatus        => (User,        Read,        None,    Ordinary, Checked,   Members,  Served),
         MaintenanceAlarm         => (ALARM,       Admin,       None,    Ordinary, Checked,   Voters,   Held),
         MaintenanceDefragment    => (Root,        Admin,       None,    Ordinary, Checked,   Members,  Held),
-        MaintenanceSnapshot      => (Root,        Admin,       None,    Ordinary, Unlimited, Members,  Held),
+        MaintenanceSnapshot      => (Backup,      Admin,       None,    Ordinary, Unlimited, Members,  Held),
         MaintenanceHash          => (Root,        Read,        None,    Ordinary, Checked,   Voters,   Held),
         MaintenanceHashKv        => (Root,        Read,        None,    Ordinary, Checked,   Voters,   Held),
         MaintenanceMoveLeader    => (Root,        Admin,       None,    Ordinary, Checked,   Voters,   Held),
@@ -167,13 +167,20 @@ const READ: Access = Permission("read the name");
 const LIST: Access = Permission("read all names that the request selects");
 const WRITE: Access = Permission("write the name");
 const HOLD: Access = Permission("write the name, and own the session");
-const POLICY: Access = Permission("read the name; the role `root` to change the policy");
-const TRANSFER: Access = Permission("write the name; the role `root` for `skip_delay`");
-const DRAIN_HOST: Access = Permission("write the name; the role `root` for all services");
+const POLICY: Access =
+    Permission("read the name; to change the policy, write it and have the role `tenure:operator`");
+const TRANSFER: Access = Permission("write the name; the role `root` for `skip_delay` and `accept_loss`");
+const DRAIN_HOST: Access =
+    Permission("write the name; for all services, write them all and have the role `tenure:operator`");
+const OPERATE: Access = Operator("write the name");
+const REVOKE: Access = Operator("write the name; the role `root` for `skip_delay`");
+const KILL: Access = Operator("write the session's names and keys; the role `root` for `skip_delay`");
+const SET_SERVICE: Access = Operator("write the name; the role `root` to change projections or the check");
 const READ_JOB: Access = Permission("read the name and the key `once/NAME`");
 const HISTORY: Access = Permission("read the name, and `once/NAME` for runs; other entries are omitted");
-const RETIRE: Access =
-    Permission("the role `root`; for a job, write the name, and read and write `once/NAME`");
+const RETIRE: Access = Permission(
+    "the role `tenure:operator`, and write the name or, for a host, all services; for a job, write the name, and read and write `once/NAME`",
+);
 const RUN_JOB: Access = Permission("write the name, own the session, and read and write the key `once/NAME`");
 const ALARM: Access = Permission("any user to list alarms; the role `root` to change them");
 const OWN_RECORD: Access = Permission("the role `root`, except for one's own user and roles");

@@ -117,6 +117,7 @@ impl Members {
     pub async fn add(&self, peer_urls: &[String], is_learner: bool) -> Result<(Member, Vec<Member>), Error> {
         let peer_urls = normalize_peer_urls(peer_urls)?;
         let id = self.unused_id(&peer_urls);
+        self.check_no_successor(id, &peer_urls).await?;
         let add = AddMember { id, peer_urls: peer_urls.clone(), is_learner };
         let members = self.change(Operation::Add(add)).await?;
         Ok((Member { id, peer_urls, is_learner, ..Member::default() }, members))
@@ -128,6 +129,7 @@ impl Members {
 
     pub async fn update(&self, id: u64, peer_urls: &[String]) -> Result<Vec<Member>, Error> {
         let peer_urls = normalize_peer_urls(peer_urls)?;
+        self.check_no_successor(id, &peer_urls).await?;
         self.change(Operation::Update(UpdateMember { id, peer_urls })).await
     }
 
@@ -259,18 +261,19 @@ impl Members {
         support.is_some_and(|support| support.supported >= self.membership.view.machine().level())
     }
 
-    /// Periodically asks the peers whether this member has been removed. A voter finds out when it
-    /// requests votes, and so asks only if its cluster is a recovery that a later one could supersede.
+    /// Periodically asks the peers whether this member has been removed or replaced. A voter finds out
+    /// when it requests votes, and so asks only the peers to which it has no connection, unless its
+    /// cluster is a recovery that a later one could supersede.
     pub async fn watch_for_removal(self) {
         let Members { membership: MembershipTracker { local_id, peers, .. }, consensus, .. } = &self;
         loop {
             tokio::time::sleep(REMOVAL_CHECK_INTERVAL).await;
             let is_recovery = peers.timeline().is_some_and(|timeline| timeline.source_cluster != 0);
-            if !is_recovery && consensus.roster().voters().any(|voter| voter == local_id.0) {
-                continue;
-            }
+            let asks_all = is_recovery || consensus.roster().voters().all(|voter| voter != local_id.0);
 
-            let others = self.list().into_iter().filter(|other| other.id != local_id.0);
+            let is_asked =
+                |other: &Member| other.id != local_id.0 && (asks_all || !peers.is_connected(other.id));
+            let others = self.list().into_iter().filter(is_asked);
             let checks =
                 futures::future::join_all(others.map(|other| service::check_removal(peers, other.id)));
             let _ = tokio::time::timeout(REMOVAL_CHECK_INTERVAL, checks).await;

@@ -21,7 +21,7 @@ use tenure_state::{
     Delivery, Event, Interval, LeaseId, LeaseOwner, Piece, RecordId, Refusal, Response, Revision, WatchSpec,
     check, txn,
 };
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 use super::authorizer::Authorizer;
 use super::error::Error;
@@ -69,6 +69,8 @@ pub(super) struct Handles {
     pub(super) forfeitures: Forfeitures,
     pub(super) token_clock: Arc<TokenClock>,
     pub(super) write_queues: Arc<WriteQueues>,
+    /// Admits one writer of the notes about long TTLs.
+    pub(super) long_ttl_turn: Semaphore,
     pub(super) cluster_id: u64,
 }
 
@@ -93,6 +95,10 @@ impl Primitives for LocalStore {
 
     fn cluster_id(&self) -> u64 {
         self.node.cluster_id
+    }
+
+    fn feature_level(&self) -> u32 {
+        self.node.view.machine().level()
     }
 
     async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Failure> {
@@ -410,6 +416,7 @@ impl LocalStore {
     ) -> Result<(TxnResponse, Revision), Failure> {
         // After this failure, the transaction was certainly not proposed.
         self.node.token_clock.prepare(&request).await.map_err(|error| self.read_failure(error))?;
+        self.remember_long_ttls(&request).await?;
 
         let command = Command {
             author: self.caller.as_ref().map(|caller| caller.author.clone()),

@@ -111,8 +111,9 @@ impl Service<Request<Body>> for Guarded {
         let metadata = MetadataMap::from_headers(request.headers().clone());
         let mut is_verified = peers.secret().required_digest.get().is_some();
         if !peers.secret().admits(&metadata) {
-            // Send a due notice of removal even without the secret, so that a replaced cluster stops.
-            let status = peers.caller_or_removed(&metadata).err().unwrap_or_else(refusal);
+            // Send a due notice of removal even without the secret, so that a replaced cluster stops, and
+            // so does a removed member that has never learnt the secret.
+            let status = peers.present_caller(&metadata).err().unwrap_or_else(refusal);
             return Box::pin(std::future::ready(Ok(status.into_http())));
         }
 

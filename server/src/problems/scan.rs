@@ -26,12 +26,13 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// Runs `scan`, unless the latest result is still valid.
-    pub fn run(&mut self, scan: impl FnOnce()) {
-        if self.latest.is_some_and(|(age, cost)| age.elapsed() < cost * PACE) {
-            return;
-        }
+    /// Returns false while the latest result is still valid.
+    pub fn is_due(&self) -> bool {
+        self.latest.is_none_or(|(age, cost)| age.elapsed() >= cost * PACE)
+    }
 
+    /// Runs `scan`, and records its cost.
+    pub fn run(&mut self, scan: impl FnOnce()) {
         let stopwatch = Stopwatch::start();
         let before = thread_cpu_time();
         scan();

@@ -67,10 +67,10 @@ impl Startup<'_> {
 
     /// Founds or adopts a timeline. Returns `None` if the member is to keep its ids.
     async fn choose_timeline(&self, seed: &Seed) -> Result<Option<Timeline>, Error> {
-        if let Some(warning) = &seed.holders.warning {
+        for warning in seed.holders.warnings() {
             tracing::warn!("{warning}");
         }
-        let (decision, responses) = self.inquiry().decide(&seed.candidate, seed.holders.wait).await;
+        let (decision, responses) = self.inquiry().decide(&seed.candidate, &seed.holders).await;
 
         match decision {
             Decision::Found => Ok(Some(self.found(seed, &responses))),
@@ -111,8 +111,8 @@ impl Startup<'_> {
         let keeps_an_address = members.iter().any(|member| former.iter().any(|old| old.overlaps(member)));
         if !former.is_empty() && !keeps_an_address {
             tracing::warn!(
-                "no member has a peer URL of the former cluster, so nothing stops its members if they return; \
-                 make sure that they cannot start"
+                "no member has a peer URL of the former cluster, so nothing stops its members if they return, \
+                 unless one of them had moved here; make sure that they cannot start"
             );
         }
 

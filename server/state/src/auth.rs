@@ -37,6 +37,13 @@ pub use rights::Rights;
 
 /// The role whose users may do everything. It needs no record.
 pub const ROOT: &str = "root";
+/// The role whose users may save backups.
+pub const BACKUP: &str = "tenure:backup";
+/// The role whose users may act against the holders, and set the policies, of names that they may write.
+pub const OPERATOR: &str = "tenure:operator";
+/// The roles that stand in for `root` in some calls. They have no record. A role that was added with
+/// such a name before it was reserved stays an ordinary one.
+pub const BUILT_IN_ROLES: [&str; 2] = [BACKUP, OPERATOR];
 
 /// Maximum length of the name of a user or role, in bytes. With one byte for its kind, the name is
 /// a key of the store, which has at most 65,535.
@@ -142,6 +149,11 @@ impl Auth {
     /// Returns a role. The role `root` needs no record, so it may be missing.
     pub fn role(&self, name: &str) -> Option<&Role> {
         self.roles.get(name)
+    }
+
+    /// Returns whether this name stands for one of the [`BUILT_IN_ROLES`].
+    pub fn is_built_in(&self, role: &str) -> bool {
+        BUILT_IN_ROLES.contains(&role) && !self.roles.contains_key(role)
     }
 
     /// Returns the names of all roles in order.

@@ -27,7 +27,7 @@ use crate::records::Fatal;
 use crate::stored;
 
 /// The highest level that this version can apply.
-pub const LATEST: u32 = 10;
+pub const LATEST: u32 = 11;
 
 /// The lowest level at which this version serves, and shares a cluster with another version.
 pub const OLDEST: u32 = 10;
@@ -76,6 +76,9 @@ pub const CLOCK_TOKENS: u32 = 10;
 /// Minimum level at which the peer port requires a secret. Below it, a member must still accept an
 /// earlier version, which sends none, to catch up and learn that it cannot serve in this cluster.
 pub const PEER_SECRET: u32 = 10;
+
+/// Minimum level at which a user can be granted a [built-in role](crate::auth::BUILT_IN_ROLES).
+pub const BUILT_IN_ROLES: u32 = 11;
 
 /// Returns the minimum feature level at which a command may be proposed.
 ///

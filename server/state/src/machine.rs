@@ -6,7 +6,7 @@ use tenure_proto::etcdserverpb::alarm_request::AlarmAction;
 use tenure_proto::etcdserverpb::{AlarmRequest, AlarmType, RangeRequest, RangeResponse};
 use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{
-    AuthChange, Author, LeaseCheckpoint, LeaseGrant, LevelRaise, MemberPublish, StoredSkips,
+    AuthChange, Author, LeaseCheckpoint, LeaseGrant, LevelRaise, MemberPublish, StoredSkips, auth_change,
 };
 use tenure_proto::mvccpb::KeyValue;
 
@@ -325,6 +325,14 @@ impl Machine {
         let Some(change) = &change.change else { return self.refused(Refusal::UnknownCommand) };
         if self.level < level::AUTH {
             return self.refused(Refusal::UnknownCommand);
+        }
+
+        if let auth_change::Change::UserGrantRole(grant) = change
+            && self.level < level::BUILT_IN_ROLES
+            && self.auth.is_built_in(&grant.role)
+            && self.auth.user(&grant.user).is_some()
+        {
+            return self.refused(AuthRefusal::RoleNotFound.into());
         }
 
         match self.auth.change(change) {

@@ -26,10 +26,21 @@ impl Machine {
     }
 
     /// Returns whether a raise has skipped `revision`, which only a lost history can then have had.
-    pub fn has_skipped(&self, Revision(revision): Revision) -> bool {
+    pub fn has_skipped(&self, revision: Revision) -> bool {
+        self.end_of_skip(revision).is_some()
+    }
+
+    /// Returns the first revision that a watch may start from, if a client that asks for `start` has
+    /// followed a lost history. The revision of the raise itself is one that clients have seen.
+    pub fn floor_after_loss(&self, start: Revision) -> Option<Revision> {
+        self.end_of_skip(Revision(start.0.saturating_sub(1))).filter(|end| start < *end)
+    }
+
+    /// Returns the revision of the raise that has skipped `revision`.
+    fn end_of_skip(&self, Revision(revision): Revision) -> Option<Revision> {
         // Ignore the oldest range of a full list, because it may be joined and so contain real revisions.
         let mut ranges = self.skipped().iter().skip(usize::from(self.skipped().len() == RANGES_MAX));
-        ranges.any(|range| range.after < revision && revision < range.upto)
+        ranges.find(|range| range.after < revision && revision < range.upto).map(|range| Revision(range.upto))
     }
 
     /// Returns the revision that lies `changes` changes before the current one.

@@ -1,6 +1,7 @@
 //! Tests the DNS server with queries as resolvers send them. A library parses the responses.
 
 mod ambiguity;
+mod outages;
 mod patroni;
 mod protocol;
 
@@ -12,7 +13,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use simple_dns::rdata::{OPT, RData};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QTYPE, Question, RCODE, TYPE};
-use tenure_harness::{Cluster, Deadline, Server, free_port};
+use tenure_harness::{Deadline, Server, free_port};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -205,7 +206,7 @@ fn tags_select_by_enabled_label_and_dotted_version() {
 }
 
 #[test]
-fn names_with_capitals_resolve_unless_a_lower_case_name_exists() {
+fn names_with_capitals_resolve() {
     let (server, dns_port) = start();
     let client_port = server.launch.client_port;
     register(client_port, "a", "10.0.0.1", &json!({ "service": "OrderService", "zone": "a" }));
@@ -213,9 +214,6 @@ fn names_with_capitals_resolve_unless_a_lower_case_name_exists() {
 
     wait_for_records(dns_port, "a.orderservice.service.tenure", TYPE::A, &["10.0.0.1"]);
     wait_for_records(dns_port, "main.shop.leader.tenure", TYPE::A, &["10.0.0.5"]);
-
-    register(client_port, "a", "10.0.0.2", &json!({ "service": "orderservice" }));
-    wait_for_records(dns_port, "OrderService.service.tenure", TYPE::A, &["10.0.0.2"]);
 }
 
 #[test]
@@ -271,73 +269,6 @@ fn hidden_names_and_their_parents_do_not_exist() {
 }
 
 #[test]
-#[ignore = "takes too long for the default run"]
-fn member_without_quorum_serves_dns_even_after_a_restart() {
-    let mut cluster = Cluster::prepared(3, &[]);
-    let dns_port = free_port();
-    cluster.members[0].launch.extra_flags.push(format!("--listen-dns=127.0.0.1:{dns_port}"));
-    cluster.start_all();
-
-    register(cluster.members[0].launch.client_port, "web-1", "10.0.0.1", &json!({}));
-    cluster.members[1].kill();
-    cluster.members[2].kill();
-
-    let age = |packet: &Packet<'_>| match &packet.answers[0].rdata {
-        RData::TXT(txt) => txt.attributes()["age_s"].clone().unwrap().parse::<u64>().unwrap(),
-        other => panic!("{other:?}"),
-    };
-    let deadline = Deadline::after(TIMEOUT);
-    while age(&resolve(dns_port, "tenure", TYPE::TXT)) == 0 {
-        assert!(deadline.pause());
-    }
-    assert_eq!(answer_records(&resolve(dns_port, "web.service.tenure", TYPE::A)), ["10.0.0.1"]);
-
-    cluster.members[0].stop();
-    cluster.members[0].spawn();
-    wait_until_listening(dns_port);
-    wait_for_records(dns_port, "web.service.tenure", TYPE::A, &["10.0.0.1"]);
-}
-
-#[test]
-fn member_fails_queries_beyond_the_staleness_limit() {
-    let mut cluster = Cluster::prepared(2, &["--dns-max-stale=1s"]);
-    let dns_port = free_port();
-    cluster.members[0].launch.extra_flags.push(format!("--listen-dns=127.0.0.1:{dns_port}"));
-    cluster.start_all();
-    register(cluster.members[0].launch.client_port, "web-1", "10.0.0.1", &json!({}));
-    wait_for_records(dns_port, "web.service.tenure", TYPE::A, &["10.0.0.1"]);
-
-    cluster.members[1].kill();
-    let deadline = Deadline::after(TIMEOUT);
-    for name in ["web.service.tenure", "unknown.service.tenure", "db.leader.tenure"] {
-        while resolve(dns_port, name, TYPE::A).rcode() != RCODE::ServerFailure {
-            assert!(deadline.pause(), "{name}");
-        }
-    }
-    assert!(answer_records(&resolve(dns_port, "tenure", TYPE::TXT))[0].starts_with("age_s="));
-
-    cluster.members[1].spawn();
-    wait_for_records(dns_port, "web.service.tenure", TYPE::A, &["10.0.0.1"]);
-}
-
-#[test]
-fn member_without_a_leader_fails_only_queries_for_elections_by_default() {
-    let mut cluster = Cluster::prepared(2, &[]);
-    let dns_port = free_port();
-    cluster.members[0].launch.extra_flags.push(format!("--listen-dns=127.0.0.1:{dns_port}"));
-    cluster.start_all();
-    register(cluster.members[0].launch.client_port, "web-1", "10.0.0.1", &json!({}));
-    wait_for_records(dns_port, "web.service.tenure", TYPE::A, &["10.0.0.1"]);
-
-    cluster.members[1].kill();
-    let deadline = Deadline::after(TIMEOUT);
-    while resolve(dns_port, "db.leader.tenure", TYPE::A).rcode() != RCODE::ServerFailure {
-        assert!(deadline.pause(), "the member still answers for an election");
-    }
-    wait_for_records(dns_port, "web.service.tenure", TYPE::A, &["10.0.0.1"]);
-}
-
-#[test]
 fn backend_name_exists_only_with_instances() {
     let (server, dns_port) = start();
     let client_port = server.launch.client_port;
@@ -351,35 +282,4 @@ fn backend_name_exists_only_with_instances() {
     );
     wait_for_records(dns_port, "_web._tcp.service.tenure", TYPE::SRV, &[]);
     assert_eq!(resolve(dns_port, "_web._tcp.backend.tenure", TYPE::SRV).rcode(), RCODE::NameError);
-}
-
-#[test]
-fn member_without_stored_state_fails_queries() {
-    let mut cluster = Cluster::prepared(3, &[]);
-    let dns_port = free_port();
-    let metrics_port = free_port();
-    let member = &mut cluster.members[0];
-    member.launch.extra_flags.push(format!("--listen-dns=127.0.0.1:{dns_port}"));
-    member.launch.extra_flags.push(format!("--listen-metrics-urls=http://127.0.0.1:{metrics_port}"));
-    member.spawn();
-    wait_until_listening(dns_port);
-
-    // Wait for longer than a member with stored state waits for a leader.
-    let is_overdue = |line: &str| {
-        line.strip_prefix("tenure_dns_age_seconds ").is_some_and(|age| age.parse::<f64>().unwrap() > 3.0)
-    };
-    let deadline = Deadline::after(TIMEOUT);
-    while !tenure_harness::get(metrics_port, "/metrics").1.lines().any(is_overdue) {
-        assert!(deadline.pause());
-    }
-    assert_eq!(resolve(dns_port, "web.service.tenure", TYPE::A).rcode(), RCODE::ServerFailure);
-}
-
-/// Waits until a starting member responds over TCP.
-fn wait_until_listening(port: u16) {
-    let deadline = Deadline::after(TIMEOUT);
-    while TcpStream::connect(("127.0.0.1", port)).is_err() {
-        assert!(deadline.pause());
-    }
-    query_tcp(port, &build_query("tenure", TYPE::SOA, None));
 }

@@ -3,6 +3,7 @@
 
 mod access;
 mod audit;
+mod built_in_roles;
 mod callers;
 mod enabling;
 mod etcd_regressions;

@@ -20,7 +20,9 @@ use tenure_state::level::LATEST;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
-use super::support::{TIMEOUT, add_member, call, has_key, wait_for_level, wait_for_snapshot, write_key};
+use super::support::{
+    TIMEOUT, add_member, call, has_key, own_id, wait_for_level, wait_for_snapshot, write_key,
+};
 
 const REFUSAL: &str = "the peer port admits only members";
 const STRANGER_ID: u64 = 1;
@@ -183,4 +185,19 @@ async fn members_without_the_secret_join_catch_up_and_recover() {
     cluster.members[1].spawn();
     assert_eq!(cluster.members[1].wait_for_exit(), Some(1));
     assert!(cluster.members[1].latest_log().contains("a cluster that a recovery has replaced"));
+}
+
+#[test]
+fn member_that_missed_the_enabling_learns_of_its_removal() {
+    let mut cluster = Cluster::start_with(3, &["--bcrypt-cost=4", "--strict-reconfig-check=false"]);
+    wait_for_level(&cluster, LATEST);
+    let removal = json!({"ID": own_id(&cluster.members[2])}).to_string();
+    cluster.members[2].kill();
+    write_key(&cluster.members[0]);
+    enable_auth(&cluster.members[0]);
+    call_as_root(&cluster.members[0], "/v3/cluster/member/remove", &removal);
+
+    cluster.members[2].spawn();
+    cluster.members[2].wait_for_exit();
+    assert!(cluster.members[2].latest_log().contains("removed"), "{}", cluster.members[2].latest_log());
 }

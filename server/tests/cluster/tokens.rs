@@ -26,7 +26,7 @@ fn revision(member: &Server) -> i64 {
 }
 
 fn open_session(member: &Server) -> Value {
-    call(member, "/v1/sessions/open", &json!({"ttl": 600}))["session"]["id"].take()
+    call(member, "/v1/sessions/open", &json!({"ttl": 60}))["session"]["id"].take()
 }
 
 /// Takes a lock that no earlier call has taken, and returns its token.
@@ -147,7 +147,9 @@ async fn watch_ends_only_if_it_has_reached_a_skipped_revision() {
         results.push(response.map(|response| response.events.len()).map_err(|status| status.code()));
     }
     let (event, ended) = (Ok(1), Err(tonic::Code::OutOfRange));
-    assert_eq!(results, [event, event, ended, event, event, ended, ended, event]);
+    // A new watch from a skipped revision is cancelled, with a response that has no event.
+    let cancelled = Ok(0);
+    assert_eq!(results, [event, event, ended, cancelled, event, ended, ended, event]);
 }
 
 #[test]

@@ -82,6 +82,24 @@ testWithLogin("a new key is offered only where the user may read and write", asy
   }
 });
 
+testWithLogin("an operator is offered Break only for the locks that it may write", async ({ login, appears, button, press }) => {
+  asRoot("user add oncall:secret --role tenure:operator");
+  for (const line of ["grant oncall lock mine", "grant oncall lock theirs --read"]) asRoot(line);
+  const post = async (path, request) => {
+    const headers = { Authorization: `Basic ${btoa("root:secret")}` };
+    return (await fetch(`${member.address}${path}`, { method: "POST", headers, body: JSON.stringify(request) })).json();
+  };
+  const { session } = await post("/v1/sessions/open", { ttl: 600 });
+
+  for (const [name, buttons] of [["mine", 1], ["theirs", 0]]) {
+    await post("/v1/locks/acquire", { locks: [{ name }], session_id: session.id, owner_id: "holder" });
+    await login("oncall", `locks/${name}`);
+    await appears("Token");
+    assert.equal(await button("Break").count(), buttons, name);
+    await press("Log out");
+  }
+});
+
 testWithLogin("an open page follows a granted and a withdrawn permission", async ({ login, appears, disappears }) => {
   asRoot("user add reader:secret --role reader:read:app/");
   await login("reader", "keys");

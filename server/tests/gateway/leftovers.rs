@@ -39,7 +39,7 @@ impl Member {
     }
 
     fn grant(&self, lease: usize) {
-        self.call("/v3/lease/grant", &json!({"ID": lease, "TTL": 3_600}));
+        self.call("/v3/lease/grant", &json!({"ID": lease, "TTL": 60}));
     }
 
     /// Makes the session 1 the leader of the election `db`, and returns its term.
@@ -133,8 +133,10 @@ fn empty_policy_removes_a_service_without_instances() {
     let member = Member::start();
     for (policy, keys) in [(json!({"ttl_s": 9}), 1), (json!({}), 0), (json!({}), 0)] {
         member.call("/v1/registry/set-policy", &json!({"service": "web", "policy": policy}));
-        assert_eq!(member.keys(), keys);
+        let listed = member.call("/v1/registry/services", &json!({}));
+        assert_eq!(listed["services"].as_array().map_or(0, Vec::len), keys);
     }
+    assert!(member.keys() <= 1, "only the claim to its DNS name stays");
 }
 
 #[test]

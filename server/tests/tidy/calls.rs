@@ -25,6 +25,7 @@ pub const RESTRICTED_CALLS: &[RestrictedCall] = &[
             "server/disk/src/",
             "server/src/raft/network.rs",
             // These only set the runtime's timers for connections.
+            "server/src/dns/late.rs",
             "server/src/peers/silence.rs",
             "server/src/transport/net.rs",
             "proto/grpc/src/dial.rs",

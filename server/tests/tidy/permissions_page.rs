@@ -34,6 +34,8 @@ fn row(method: &Method) -> String {
         Access::Anyone => "nothing",
         Access::User => "any user",
         Access::Root => "the role `root`",
+        Access::Backup => "the role `tenure:backup`",
+        Access::Operator(text) => &format!("the role `tenure:operator`, and {text}"),
         Access::Permission(text) => text,
     };
     let audited = match method.audit {

@@ -10,7 +10,9 @@ use clap::{Args, Parser};
 use tenure_client::proto::authpb::UserAddOptions;
 use tenure_client::proto::authpb::permission::Type;
 use tenure_client::proto::etcdserverpb::*;
-use tenure_client::{Client, Users};
+use tenure_client::{Client, Error, Users};
+use tenure_state::auth::BUILT_IN_ROLES;
+use tonic::Code;
 
 use super::security::grant::Resource;
 use super::security::role::{KeyPermission, ensure_exists, grant_permission};
@@ -21,12 +23,19 @@ use crate::output::{print_line, warn};
 const ROLE_PREFIX: &str = "chart:";
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// The permissions of each user, with distinct key ranges.
-type Permissions = BTreeMap<String, Vec<KeyPermission>>;
+/// The grants of each user.
+type Permissions = BTreeMap<String, Grants>;
+
+#[derive(Clone, Default)]
+struct Grants {
+    /// These have distinct key ranges.
+    permissions: Vec<KeyPermission>,
+    built_in_roles: Vec<&'static str>,
+}
 
 #[derive(Args)]
 pub struct ChartSetup {
-    /// All users of the chart with their grants, such as {"app": ["lock jobs/", "keys a --read"]}
+    /// All users of the chart with their grants, such as {"app": ["lock jobs/", "role tenure:operator"]}
     #[arg(long, value_name = "JSON", value_parser = parse_users)]
     users: Permissions,
     /// The chart's last member, which is added unless the cluster has one with this name or peer URL;
@@ -129,7 +138,7 @@ async fn apply_users<'a>(users: &Users, wanted: &'a Permissions) -> Result<Vec<&
     }
 
     let mut foreign = Vec::new();
-    for (name, permissions) in wanted {
+    for (name, grants) in wanted {
         let is_new = !existing.contains(name);
         if !is_new && !owned.contains(name) {
             foreign.push(name.as_str());
@@ -137,15 +146,39 @@ async fn apply_users<'a>(users: &Users, wanted: &'a Permissions) -> Result<Vec<&
         }
 
         let role = format!("{ROLE_PREFIX}{name}");
-        set_permissions(users, &role, permissions).await?;
+        set_permissions(users, &role, &grants.permissions).await?;
         if is_new {
             let options = Some(UserAddOptions { no_password: true });
             users.add(AuthUserAddRequest { name: name.clone(), options, ..Default::default() }).await?;
             print_line(&format!("added user {name}"))?;
         }
         users.grant_role(AuthUserGrantRoleRequest { user: name.clone(), role }).await?;
+        set_built_in_roles(users, name, &grants.built_in_roles).await?;
     }
     Ok(foreign)
+}
+
+/// Gives a user exactly these of the built-in roles.
+async fn set_built_in_roles(users: &Users, name: &str, wanted: &[&str]) -> Result<(), Failure> {
+    let held = users.get(AuthUserGetRequest { name: name.to_owned() }).await?.roles;
+    for role in BUILT_IN_ROLES.map(str::to_owned) {
+        match (held.contains(&role), wanted.contains(&role.as_str())) {
+            (true, false) => {
+                _ = users.revoke_role(AuthUserRevokeRoleRequest { name: name.to_owned(), role }).await?
+            }
+            (false, true) => {
+                match users.grant_role(AuthUserGrantRoleRequest { user: name.to_owned(), role }).await {
+                    // The feature level rises once the rollout has replaced the last member.
+                    Err(Error::Refused { code: Code::FailedPrecondition, text, .. }) => {
+                        return Err(Failure::unreachable(text));
+                    }
+                    result => _ = result?,
+                }
+            }
+            _ => {}
+        }
+    }
+    Ok(())
 }
 
 /// Gives a role exactly these permissions. Adds write access first and withdraws it last, because a
@@ -177,7 +210,14 @@ fn parse_users(json: &str) -> Result<Permissions, String> {
     let mut parsed = Permissions::new();
     for (name, lines) in users {
         let mut permissions = Vec::new();
+        let mut built_in_roles = Vec::new();
         for line in lines {
+            if let Some(role) =
+                BUILT_IN_ROLES.into_iter().find(|role| line.split_whitespace().eq(["role", role]))
+            {
+                built_in_roles.push(role);
+                continue;
+            }
             let grant = GrantLine::try_parse_from(line.split_whitespace())
                 .map_err(|error| format!("cannot parse the grant {line:?} of {name}: {}", error.kind()))?;
             permissions.extend(grant.resource.permissions());
@@ -185,7 +225,8 @@ fn parse_users(json: &str) -> Result<Permissions, String> {
         permissions.sort_by_key(|permission| permission.perm_type() == Type::Read);
 
         // Keep the first permission for each range, because a role can have only one.
-        let distinct = parsed.entry(name).or_default();
+        let distinct =
+            &mut parsed.entry(name).or_insert(Grants { built_in_roles, ..Grants::default() }).permissions;
         for permission in permissions {
             if !distinct.iter().any(|other| has_same_range(other, &permission)) {
                 distinct.push(permission);

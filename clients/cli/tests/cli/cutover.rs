@@ -154,6 +154,30 @@ fn snapshot_import_replaces_passwords_only_with_the_again_flag() {
     target.ok("user ls --user root:changed");
 }
 
+#[test]
+fn protected_data_is_copied_only_into_a_protected_cluster() {
+    let source = Single::start(&["--bcrypt-cost=4"]);
+    let target = Single::start(&["--bcrypt-cost=4"]);
+    let protect =
+        |member: &Single| ["user add root:of-root --role root", "auth enable"].map(|line| member.ok(line));
+    source.ok("put secret made-up");
+    protect(&source);
+
+    let migrate = format!("migrate --from {} --from-user root:of-root --once", source.address());
+    for scope in ["", " --prefix secret"] {
+        let (_, refusal) = target.err(&format!("{migrate}{scope}"));
+        assert!(
+            refusal.contains("nothing was written") && refusal.contains("--allow-unprotected"),
+            "{refusal}"
+        );
+    }
+    assert!(!printed(&target.run("get secret")).contains("made-up"));
+
+    protect(&target);
+    target.ok(&format!("{migrate} --user root:of-root"));
+    assert_eq!(target.ok("get secret --user root:of-root").trim(), "made-up");
+}
+
 #[tokio::test]
 async fn keys_of_a_lease_that_ends_only_at_the_target_are_copied_again() {
     let source = Single::start(&[]);

@@ -400,3 +400,14 @@ fn doctor_reports_overdue_and_failed_jobs_until_they_succeed() {
     assert_eq!(run("lock", "payroll --user=root:password-of-root --once-per 1d -- true"), Some(0));
     expect_findings(&endpoint, &["--user=root:password-of-root"], &[]);
 }
+
+#[test]
+fn voters_on_one_node_are_reported() {
+    let mut cluster = Cluster::configured(3, |member, launch| {
+        launch.extra_flags.push(format!("--node-name=node-{}", member / 2))
+    });
+    cluster.start_all();
+
+    let findings = expect_findings(&cluster.members[2].endpoint(), &[], &["shared-node"]);
+    assert!(findings.contains("m0, m1 on one node, node-0"), "{findings}");
+}

@@ -302,6 +302,11 @@ async fn migration_copies_users_and_password_hashes() {
         let tenure = start_tenure(&home.path().join(number.to_string()));
         let endpoint = tenure.endpoint(0);
         let migrate = [&["migrate", "--to", &endpoint][..], source].concat();
+        let (_, refusal) = run_err(&migrate);
+        assert!(refusal.contains("has authentication enabled, but the target does not"), "{refusal}");
+        assert_eq!(tenure.clients()[0].get_all().await.count, 0);
+
+        let migrate = [&migrate[..], &["--allow-unprotected"]].concat();
         assert!(run_ok(&migrate).contains("users 3, roles 1; users added 3, roles added 1"));
         assert!(run_ok(&migrate).contains("users added 0, roles added 0"));
         let run = |args: &[&str]| run_ok(&[args, &["--endpoints", &endpoint]].concat());

@@ -49,6 +49,6 @@ fn migrate_warns_of_an_older_patroni_if_authentication_is_enabled() {
     assert!(without_auth.contains("copied revision") && !without_auth.contains("Patroni"), "{without_auth}");
 
     enable_auth(&source);
-    let with_auth = migrate("--from-user root:secret");
+    let with_auth = migrate("--from-user root:secret --allow-unprotected");
     assert!(with_auth.contains("Patroni 3.0.2 works with a password only if"), "{with_auth}");
 }

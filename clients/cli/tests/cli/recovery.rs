@@ -7,6 +7,7 @@ mod identity;
 mod logins;
 mod mistakes;
 mod procedure;
+mod remains;
 
 use serde_json::Value;
 use tempfile::TempPath;

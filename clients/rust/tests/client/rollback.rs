@@ -34,7 +34,7 @@ async fn watches_fail_if_the_revision_went_back_and_new_ones_work() {
 }
 
 #[tokio::test]
-async fn jump_over_a_lost_revision_ends_a_watch_but_not_one_for_a_future_revision() {
+async fn jump_over_a_lost_revision_ends_a_running_watch_and_a_new_one() {
     let mut cluster = Cluster::revertible();
     let client = cluster.client();
     let revision = advance(&client, 5).await;
@@ -45,8 +45,10 @@ async fn jump_over_a_lost_revision_ends_a_watch_but_not_one_for_a_future_revisio
     let written = client.kv().put("k", "v").await.unwrap();
     assert_eq!(with_timeout(running.next()).await.unwrap_err(), Error::Compacted { at: 0 });
 
-    let mut future = client.watch("k").from(revision + 100).await.unwrap();
-    assert_eq!(with_timeout(future.next()).await.unwrap().revision, written);
+    let mut late = client.watch("k").from(revision + 1).await.unwrap();
+    let Err(Error::Compacted { at }) = with_timeout(late.next()).await else { panic!("the watch continues") };
+    let mut current = client.watch("k").from(at).await.unwrap();
+    assert_eq!(with_timeout(current.next()).await.unwrap().revision, written);
 }
 
 #[tokio::test]

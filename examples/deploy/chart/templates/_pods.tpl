@@ -87,15 +87,16 @@ securityContext:
 {{- (.Values.backup).certificates | default "tenure-backup-certificates" }}
 {{- end -}}
 
-{{- /* The arguments with which `tenure` connects to the members as the administrator. */ -}}
-{{- define "tenure.asRoot" -}}
-{{- $name := include "tenure.prefix" . }}
+{{- /* The arguments with which `tenure` connects to the members as a user: (list $ USER). */ -}}
+{{- define "tenure.asUser" -}}
+{{- $root := first . }}
+{{- $name := include "tenure.prefix" $root }}
 {{- $endpoints := list }}
-{{- range $number := until (int .Values.members) }}
-{{- $endpoints = append $endpoints (printf "https://%s-%d.%s-members.%s.svc:2379" $name $number $name $.Release.Namespace) }}
+{{- range $number := until (int $root.Values.members) }}
+{{- $endpoints = append $endpoints (printf "https://%s-%d.%s-members.%s.svc:2379" $name $number $name $root.Release.Namespace) }}
 {{- end -}}
 - --endpoints={{ join "," $endpoints }}
 - --cacert=/etc/tenure/ca.crt
-- --cert=/etc/tenure/{{ include "tenure.keyPair" (list . "root") }}.crt
-- --key=/etc/tenure/{{ include "tenure.keyPair" (list . "root") }}.key
+- --cert=/etc/tenure/{{ include "tenure.keyPair" . }}.crt
+- --key=/etc/tenure/{{ include "tenure.keyPair" . }}.key
 {{- end -}}

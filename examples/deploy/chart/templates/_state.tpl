@@ -69,7 +69,26 @@ Argo CD would run a hook at every synchronization, and `kubectl apply` knows non
 {{- range $user, $grants := .Values.users }}
 {{- if kindIs "slice" $grants }}{{ $_ := set $users $user $grants }}{{ end }}
 {{- end }}
+{{- /* An earlier installation keeps its backups as root, because its feature level may be held. */}}
+{{- $saver := print (include "tenure.prefix" . | trunc 45) "-backup-job" }}
+{{- if and .Values.createCertificates (or .Release.IsInstall (lookup "v1" "Secret" .Release.Namespace (include "tenure.userSecret" (list . $saver)))) }}
+{{- $_ := set $users $saver (list "role tenure:backup") }}
+{{- end }}
 {{- toJson $users }}
+{{- end -}}
+
+{{- /* The secret with a user's certificate: (list $ USER). */ -}}
+{{- define "tenure.userSecret" -}}
+{{ (first .).Values.userSecretPrefix | default "" }}{{ last . }}-certificates
+{{- end -}}
+
+{{- /* The last user with the role for backups, or root if there is none. */ -}}
+{{- define "tenure.backupUser" -}}
+{{- $found := "root" }}
+{{- range $user, $grants := include "tenure.users" . | fromJson }}
+{{- if has "role tenure:backup" $grants }}{{ $found = $user }}{{ end }}
+{{- end }}
+{{- $found }}
 {{- end -}}
 
 {{- /* Not empty if the chart manages users. The label keeps that on after the last one is removed. */ -}}

@@ -4,6 +4,7 @@
 {{- if not (regexMatch "^[1-9][0-9]*$" $keep) }}
 {{- fail (printf "backup.keep must be a positive number, got %s" $keep) }}
 {{- end }}
+{{- $user := include "tenure.backupUser" . }}
 {{- $name := include "tenure.prefix" . -}}
 apiVersion: batch/v1
 kind: CronJob
@@ -32,7 +33,7 @@ spec:
               command: ["/usr/local/bin/tenure", "snapshot", "save", "/backups"]
               args:
                 - --keep={{ $keep }}
-                {{- include "tenure.asRoot" . | nindent 16 }}
+                {{- include "tenure.asUser" (list . $user) | nindent 16 }}
               volumeMounts:
                 - name: backups
                   mountPath: /backups
@@ -45,7 +46,7 @@ spec:
                 claimName: {{ required "backup.claim must name a PersistentVolumeClaim for the backups" .Values.backup.claim | quote }}
             - name: certificates
               secret:
-                secretName: {{ include "tenure.rootSecret" . | quote }}
+                secretName: {{ ternary (include "tenure.rootSecret" .) (include "tenure.userSecret" (list . $user)) (eq $user "root") | quote }}
                 # For the group of the pod, which is not the files' owner.
                 defaultMode: 0440
 {{- end }}

@@ -45,7 +45,7 @@ data:
   (dict "secret" .Values.certificates "user" "tenure-member" "file" "tls" "hosts" $hosts)
   (dict "secret" (include "tenure.rootSecret" .) "user" "root" "file" "root") }}
 {{- range $user, $_ := include "tenure.users" . | fromJson }}
-{{- $secret := print ($.Values.userSecretPrefix | default "") $user "-certificates" }}
+{{- $secret := include "tenure.userSecret" (list $ $user) }}
 {{- $subjects = append $subjects (dict "secret" $secret "user" $user "file" $user) }}
 {{- end }}
 

@@ -63,6 +63,9 @@ spec:
             {{- /* The log of a backup names the file with its directory. */}}
             - {{ toString $file | trimPrefix "/backups/" | printf "/backups/%s" | quote }}
             - --data-dir=/var/lib/tenure/data
+            {{- if eq (toString .Values.restore.rehearsal) "true" }}
+            - --rehearsal
+            {{- end }}
             {{- with .Values.restore.replaces }}
             - --replaces={{ . }}
             {{- end }}

@@ -17,7 +17,7 @@ a new member and a parent chart's application are ready, and both wait for this 
       args:
         - --users=$(USERS)
         - --member=$(LAST_MEMBER)
-        {{- include "tenure.asRoot" . | nindent 8 }}
+        {{- include "tenure.asUser" (list . "root") | nindent 8 }}
       volumeMounts:
         - name: certificates
           mountPath: /etc/tenure

@@ -404,7 +404,8 @@ fn dead_instance_is_marked_lost_and_then_removed() {
     deregister(&mut fixture, "0", 0);
     assert_eq!(protected(&fixture), None);
     fixture.advance(TTL + 1);
-    assert_eq!(fixture.store.keys(b"/_tenure/"), []);
+    let keys: Vec<_> = fixture.store.keys(b"/_tenure/").into_iter().map(|kv| kv.key).collect();
+    assert_eq!(keys, ["/_tenure/former/web"]);
 }
 
 #[test]

@@ -75,7 +75,7 @@ fn dead_services_share_a_lease_but_are_retired_singly() {
     let mut fixture = Fixture::with_reconciler();
     let services = ["a", "b", "c"];
     services.iter().for_each(|service| crash(&mut fixture, service));
-    assert_eq!((codes(&fixture).len(), lease_count(&fixture)), (3, 1));
+    assert_eq!((codes(&fixture).len(), lease_count(&fixture)), (3, 2), "one for failures, and one for names");
 
     for (service, expected) in services.into_iter().zip([2, 1, 0]) {
         let registry = fixture.registry.clone();
@@ -95,9 +95,9 @@ fn each_dead_service_is_kept_for_a_week_after_its_own_latest_loss() {
 
     // Just under a week after the loss of "single".
     fixture.step(WEEK_MS - 3 * HOUR_MS - 2 * EXPIRY * 1_000);
-    assert_eq!(all_keys(&fixture).len(), 2);
+    assert_eq!(codes(&fixture).len(), 2);
     fixture.step(3 * HOUR_MS);
-    assert_eq!(all_keys(&fixture).len(), 1);
+    assert_eq!(codes(&fixture).len(), 1);
     fixture.step(2 * HOUR_MS);
     assert_eq!((all_keys(&fixture), lease_count(&fixture)), (vec![], 0));
 }
@@ -255,14 +255,15 @@ fn instance_does_not_replace_the_same_id_twice() {
 }
 
 #[test]
-fn orderly_stop_leaves_no_key_after_two_hours() {
+fn orderly_stop_leaves_only_the_claim_to_its_name_after_a_day_and_no_key_after_a_week() {
     let mut fixture = Fixture::with_reconciler();
     fixture.populate(1);
     stop(&fixture, "0");
-    fixture.step(HOUR_MS);
+    fixture.step(1_000);
+    fixture.step(25 * HOUR_MS + 1_000);
     assert_eq!((all_keys(&fixture).len(), codes(&fixture)), (1, vec![]));
 
-    fixture.step(HOUR_MS + 1_000);
+    fixture.step(WEEK_MS - 24 * HOUR_MS);
     assert_eq!((all_keys(&fixture), lease_count(&fixture)), (vec![], 0));
 }
 

@@ -238,7 +238,7 @@ impl Script {
 
     fn describe_election_timer(&self, name: &str, timer: Timer, edit: &Edit) -> Option<Line> {
         let subject = match timer {
-            Timer::Delay => format!("the lock delay of {name}"),
+            Timer::Delay | Timer::Recovery => format!("the lock delay of {name}"),
             Timer::Settle => "the settling period".to_owned(),
             Timer::Tenure => "the minimum tenure".to_owned(),
             Timer::Deadline => "the transfer's deadline".to_owned(),

@@ -12,65 +12,81 @@ use tenure_disk::store::Store;
 use tenure_proto::etcdserverpb::alarm_request::AlarmAction;
 use tenure_proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType, PutRequest};
 use tenure_proto::internal::command::Operation;
-use tenure_proto::internal::{Command, LeaseGrant, LeaseRevoke};
-use tenure_proto::mvccpb::KeyValue;
+use tenure_proto::internal::{Command, LeaseGrant, LeaseRevoke, Timeline};
 use tenure_proto::tenure::v1::Session;
 use tenure_recipes::layout::{ElectionKey, InternalKey, LockKey};
+use tenure_recipes::long_ttl::RECOVERY_WAIT_MIN_S;
 use tenure_recipes::{SessionId, session};
 use tenure_state::{Fatal, Key, Lease, LeaseId, LeaseOwner, Machine, Position, Records};
 use tenure_v2 as v2;
 
+use super::{SyncKey, withheld};
 use crate::apply::Batch;
 use crate::load;
 
 /// Longest TTL at which a plain lease counts as a holder's. Longer ones belong to expiring data.
 pub const HOLDER_TTL_MAX_S: u64 = 120;
-/// Minimum wait, for holders that the data lacks. It covers the default TTLs of etcd's sessions and Patroni.
-const WAIT_MIN_S: u64 = 60;
-/// Maximum number of sessions that a warning names.
-const NAMED_MAX: usize = 5;
+/// Maximum number of sessions, locks or keys that a warning names.
+pub(super) const NAMED_MAX: usize = 5;
 
-/// The time that the holders in recovered data need to stop.
+/// What a recovery does about the holders of its data, and what it leaves to the operator.
 #[derive(Clone, Debug, Default)]
 pub struct Holders {
+    /// The time that the holders need to stop.
     pub wait: Duration,
-    /// Names the sessions that prolong the wait beyond [`HOLDER_TTL_MAX_S`].
-    pub warning: Option<String>,
+    /// Names the sessions that prolong the wait beyond [`HOLDER_TTL_MAX_S`], with the remedy.
+    pub long_wait: Option<String>,
+    /// Name the locks and elections that are withheld after the wait.
+    pub withheld: Vec<String>,
+    pub sync_keys: Vec<SyncKey>,
 }
 
 impl Holders {
-    /// Examines the leases. `records` only adds the hosts to the warning.
-    pub fn read(machine: &Machine, records: &dyn Records) -> Holders {
-        let mut holders: Vec<_> =
-            machine.leases().iter().filter(|(_, lease)| is_of_holder(lease, u64::MAX)).collect();
-        holders.sort_by_key(|(_, lease)| std::cmp::Reverse(ttl_s(lease)));
-        let wait_s = |holders: &[(LeaseId, &Lease)]| {
-            holders.first().map_or(0, |(_, lease)| ttl_s(lease)).max(WAIT_MIN_S)
-        };
+    /// Examines the data. `wait` is the operator's choice, if there is one.
+    pub fn read(machine: &Machine, records: &dyn Records, wait: Option<Duration>) -> Holders {
+        let (wait, long_wait) = wait.map_or_else(|| default_wait(machine, records), |wait| (wait, None));
+        let withheld = withheld::describe(machine, wait.as_secs());
+        Holders { wait, long_wait, withheld, sync_keys: SyncKey::find(machine, records) }
+    }
 
-        let long = holders.partition_point(|(_, lease)| ttl_s(lease) > HOLDER_TTL_MAX_S);
-        let (named, others) = holders.split_at(long.min(NAMED_MAX));
-        let names: Vec<String> =
-            named.iter().map(|(id, lease)| describe(*id, lease, machine, records)).collect();
-        let warning = (!names.is_empty()).then(|| {
-            format!(
-                "the recovered cluster waits {} s before it serves, because of {}. If the owner has stopped, start \
-                 the member with --recovery-wait={}s, which covers all other holders; a longer session then keeps \
-                 its grants until `tenure kill ID --skip-delay`",
-                wait_s(&holders),
-                names.join(", "),
-                wait_s(others)
-            )
+    /// Returns everything that the operator has to know.
+    pub fn warnings(&self) -> impl Iterator<Item = String> {
+        let long_wait = self.long_wait.iter().map(|cause| {
+            format!("the recovered cluster waits {} s before it serves, {cause}", self.wait.as_secs())
         });
-        Holders { wait: Duration::from_secs(wait_s(&holders)), warning }
+        long_wait.chain(self.withheld.iter().cloned()).chain(self.sync_keys.iter().map(SyncKey::warning))
     }
 }
 
-/// Ends the leases of former holders with their keys, in one batch at the store's position. A session
-/// above `session_ttl_max_s` stays, because its owner may still work. Repeating this has no effect.
-pub(super) fn end_leases(store: &Store, session_ttl_max_s: u64) -> Result<(), Fatal> {
+/// Returns the longest TTL of a holder in the data, and the cause if that is long.
+fn default_wait(machine: &Machine, records: &dyn Records) -> (Duration, Option<String>) {
+    let mut holders: Vec<_> =
+        machine.leases().iter().filter(|(_, lease)| is_of_holder(lease, u64::MAX)).collect();
+    holders.sort_by_key(|(_, lease)| std::cmp::Reverse(ttl_s(lease)));
+    let wait_s = |holders: &[(LeaseId, &Lease)]| {
+        holders.first().map_or(0, |(_, lease)| ttl_s(lease)).max(RECOVERY_WAIT_MIN_S.unsigned_abs())
+    };
+
+    let long = holders.partition_point(|(_, lease)| ttl_s(lease) > HOLDER_TTL_MAX_S);
+    let (named, others) = holders.split_at(long.min(NAMED_MAX));
+    let names: Vec<String> = named.iter().map(|(id, lease)| describe(*id, lease, machine, records)).collect();
+    let cause = (!names.is_empty()).then(|| {
+        format!(
+            "because of {}. If the owner has stopped, start the member with --recovery-wait={}s, which covers \
+             all other holders; a longer session then keeps its grants until `tenure kill ID --skip-delay`",
+            names.join(", "),
+            wait_s(others)
+        )
+    });
+    (Duration::from_secs(wait_s(&holders)), cause)
+}
+
+/// Ends the leases of former holders with their keys, and withholds the names that later holders may
+/// still have, in one batch at the store's position. A session above the timeline's `session_ttl_max_s`
+/// stays, because its owner may still work. Repeating this has no effect.
+pub(super) fn end_leases(store: &Store, timeline: &Timeline) -> Result<(), Fatal> {
     let mut machine = load::machine(store, 0)?;
-    let ending = machine.leases().iter().filter(|(_, lease)| is_of_holder(lease, session_ttl_max_s));
+    let ending = machine.leases().iter().filter(|(_, lease)| is_of_holder(lease, timeline.session_ttl_max_s));
 
     // Clear all alarms, which would refuse the changes, and afterwards restore those of listed members.
     // No member would ever clear the others.
@@ -82,6 +98,7 @@ pub(super) fn end_leases(store: &Store, session_ttl_max_s: u64) -> Result<(), Fa
 
     let mut operations: Vec<_> = alarms.iter().map(|alarm| change(AlarmAction::Deactivate, alarm)).collect();
     operations.extend(ending.flat_map(|(id, lease)| end_lease(id, lease)));
+    operations.extend(withheld::operations(&machine, store, timeline)?);
     operations.extend(own_alarms.map(|alarm| change(AlarmAction::Activate, alarm)));
 
     let applied = load::applied(store)?;
@@ -104,7 +121,7 @@ fn end_lease(id: LeaseId, lease: &Lease) -> Vec<Operation> {
     let is_of_instance = |key: &&Key| matches!(InternalKey::parse(key), Some(InternalKey::Registry(_)));
     let mut instances = lease.keys.iter().filter(is_of_instance).peekable();
     if instances.peek().is_some() {
-        let substitute = (crate::ids::truncate_digest(&Sha1::digest(id.0.to_be_bytes())) >> 1).cast_signed();
+        let substitute = derive_lease(&id.0.to_be_bytes());
         let put =
             |key: &Key| PutRequest { key: key.to_vec().into(), lease: substitute, ..Default::default() };
 
@@ -118,6 +135,11 @@ fn end_lease(id: LeaseId, lease: &Lease) -> Vec<Operation> {
 
     operations.push(Operation::LeaseRevoke(LeaseRevoke { id: id.0, if_unused: false }));
     operations
+}
+
+/// Returns a lease ID that every seed derives from `source`.
+pub(super) fn derive_lease(source: &[u8]) -> i64 {
+    (crate::ids::truncate_digest(&Sha1::digest(source)) >> 1).cast_signed()
 }
 
 /// Returns whether a client may act as a holder under this lease. That includes a lease without keys,
@@ -158,7 +180,6 @@ fn describe(id: LeaseId, lease: &Lease, machine: &Machine, records: &dyn Records
 }
 
 fn host(id: LeaseId, machine: &Machine, records: &dyn Records) -> Option<String> {
-    let history = machine.index().get(&session::session_key(SessionId(id.0)))?;
-    let record = KeyValue::decode(machine.index().record(history, records).ok()?).ok()?;
-    Session::decode(record.value).ok()?.labels.remove("host")
+    let value = load::value(machine, records, &session::session_key(SessionId(id.0))).ok()??;
+    Session::decode(value).ok()?.labels.remove("host")
 }

@@ -145,7 +145,11 @@ impl Seed {
         let (candidate, replaced) = match source {
             Source::Restore => {
                 let candidate = restored_candidate(disk, data_dir, identity, flags, store, revision)?;
-                let replaced = replaced_by_restore(seed_file, &candidate.members);
+                let former: Vec<_> =
+                    seed_file.former_members.iter().map(|node| Address::parse(&node.peer_urls)).collect();
+                let StoredSeed { replaced, replaced_in_place, .. } = seed_file;
+                let replaced =
+                    succession::replaced_by_restore(replaced, replaced_in_place, &former, &candidate.members);
                 (candidate, replaced)
             }
             Source::Force => {
@@ -155,17 +159,15 @@ impl Seed {
                 predecessors.extend(earlier.predecessors.into_iter().take(PREDECESSORS_MAX - 1));
 
                 let members = machine.members().iter().map(|member| member.id).collect();
-                let latest = ReplacedCluster { cluster: source_cluster, members, has_other_members: false };
+                let latest =
+                    ReplacedCluster { cluster: source_cluster, members, ..ReplacedCluster::default() };
                 let replaced = succession::merge(std::iter::once(latest).chain(earlier.replaced));
                 (forced_candidate(identity, flags, &machine, last_position(wal, store)?)?, replaced)
             }
         };
 
-        let holders = match flags.wait {
-            Some(wait) => Holders { wait, warning: None },
-            None if candidate.is_initial() => Holders::default(),
-            None => Holders::read(&machine, store),
-        };
+        let wait = flags.wait.or(candidate.is_initial().then_some(Duration::ZERO));
+        let holders = Holders::read(&machine, store, wait);
 
         Ok(Seed {
             candidate,
@@ -225,6 +227,8 @@ impl Seed {
             is_initial: self.candidate.is_initial(),
             unix_ms,
             session_ttl_max_s,
+            wait_s: self.holders.wait.as_secs(),
+            sync_keys: self.holders.sync_keys.iter().map(|key| key.0.clone()).collect(),
         };
         (timeline, is_as_intended)
     }
@@ -242,8 +246,9 @@ impl Seed {
 
     /// Returns this member's record of `timeline`, or `None` if that has no member at its address.
     pub fn place_in(&self, mut timeline: Timeline) -> Option<StoredTimeline> {
-        // Add the clusters that this seed replaces, if the founder's seed was restored without any.
-        if timeline.replaced.is_empty() {
+        // Take the clusters that this seed is certain to replace, if the founder's seed had none.
+        let is_certain = |replaced: &[ReplacedCluster]| replaced.iter().any(|replaced| !replaced.is_presumed);
+        if !is_certain(&timeline.replaced) && is_certain(&self.replaced) {
             timeline.replaced.clone_from(&self.replaced);
         }
 
@@ -304,15 +309,6 @@ fn restored_candidate(
         Data::Restored { fingerprint, source, assigned, is_initial }
     };
     Ok(Candidate { address, members, configured, former, data })
-}
-
-/// Returns the clusters that a restored cluster of `members` replaces.
-fn replaced_by_restore(seed_file: StoredSeed, members: &[Address]) -> Vec<ReplacedCluster> {
-    let mut former = seed_file.former_members.iter().map(|node| Address::parse(&node.peer_urls));
-    let is_in_place = former.any(|former| members.iter().any(|member| member.overlaps(&former)));
-
-    let in_place = seed_file.replaced_in_place.into_iter().filter(|_| is_in_place);
-    succession::merge(seed_file.replaced.into_iter().chain(in_place))
 }
 
 fn assigned_ids(disk: &dyn Disk, data_dir: &DataDir, identity: &Identity) -> Result<Assigned, Error> {

@@ -7,7 +7,7 @@
 //! 2. One batch gives the store its new members, revisions and position, and deletes the key that
 //!    signs login tokens.
 //! 3. The log is purged up to that position.
-//! 4. One batch ends the leases of former holders.
+//! 4. One batch ends the leases of former holders, and withholds the names with long TTLs.
 //! 5. `IDENTITY` is replaced, and the file becomes `TIMELINE`.
 //!
 //! JSON Web Tokens have a key of their own, so they stay valid until the user's password changes.
@@ -108,7 +108,7 @@ fn complete(
     first_state::reset_log(wal, position).map_err(Error::WriteLog)?;
 
     if timeline.session_ttl_max_s > 0 {
-        holders::end_leases(store, timeline.session_ttl_max_s)?;
+        holders::end_leases(store, &timeline)?;
     }
 
     data_dir.remove_file(disk, SEED)?;

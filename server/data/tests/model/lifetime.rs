@@ -4,9 +4,7 @@
 
 mod site;
 
-use site::{Directory, Rule, Site, host_of};
-
-use crate::world::address;
+use site::{Backup, Directory, Rule, Site, host_of};
 
 /// Indexes of the first cluster, and of the next one that is founded.
 const PRODUCTION: usize = 0;
@@ -35,7 +33,7 @@ fn live(site: &mut Site) -> Verdict {
     let founders: Vec<usize> = (0..1 + 2 * site.draw(2)).map(|_| site.spare_host()).collect();
     founders.iter().for_each(|host| site.hosts[*host].list.clone_from(&founders));
     if site.waits {
-        site.write_seed(0, None, false);
+        site.write_seed(0, None, true);
         site.start(0);
     }
     site.start_all(&founders[usize::from(site.waits)..]);
@@ -66,9 +64,7 @@ fn move_member(site: &mut Site, old: usize, new: usize) {
     site.wipe(old);
     site.start_all(&[new]);
     site.stop(new);
-
-    let member = site.clusters[PRODUCTION].members.iter_mut().find(|member| host_of(member) == old);
-    member.unwrap().peer_urls = address(new).to_strings();
+    site.update_member(PRODUCTION, old, new);
 }
 
 /// Starts the clone of a running member, and again while that is down.
@@ -98,7 +94,7 @@ fn restore_everything(site: &mut Site) -> Verdict {
     let is_misplaced = site.draw(4) == 0;
     if !is_misplaced {
         site.hosts[seed].list.clone_from(&members);
-        site.write_seed(seed, Some(PRODUCTION), false);
+        site.write_seed(seed, Some(&site.save_backup(PRODUCTION)), true);
     }
     site.start_all(&members);
 
@@ -111,26 +107,39 @@ fn restore_everything(site: &mut Site) -> Verdict {
 }
 
 /// Restores on one member's host and two new ones, while the other members are down or cut off. Then
-/// those return. Without consent, this is a rehearsal.
+/// those return.
 fn continue_from_a_survivor(site: &mut Site) -> Verdict {
     let survivor = any_member(site);
+    continue_from(site, survivor, &site.save_backup(PRODUCTION))
+}
+
+/// Does the same on a host to which a member has moved since the backup.
+fn continue_from_a_moved_member(site: &mut Site) -> Verdict {
+    let backup = site.save_backup(PRODUCTION);
+    let [old, survivor] = [any_member(site), site.spare_host()];
+    move_member(site, old, survivor);
+    site.start_all(&[survivor]);
+    continue_from(site, survivor, &backup)
+}
+
+fn continue_from(site: &mut Site, survivor: usize, backup: &Backup) -> Verdict {
     let lost: Vec<usize> = site.members(PRODUCTION).into_iter().filter(|host| *host != survivor).collect();
     let stopped = if site.draw(2) == 0 { &lost[..] } else { &[] };
     lost.iter().for_each(|host| site.hosts[*host].is_cut_off = true);
     stopped.iter().for_each(|host| site.stop(*host));
 
-    let has_consent = site.draw(2) == 0;
+    let is_rehearsal = site.draw(2) == 0;
     let successors = vec![survivor, site.spare_host(), site.spare_host()];
     site.wipe(survivor);
     successors.iter().for_each(|host| site.hosts[*host].list.clone_from(&successors));
-    site.write_seed(survivor, Some(PRODUCTION), has_consent);
+    site.write_seed(survivor, Some(backup), is_rehearsal);
     site.start(survivor);
     site.start_all(&successors[1..]);
 
     lost.iter().for_each(|host| site.hosts[*host].is_cut_off = false);
     site.start_all(stopped);
     require(all_run_in(site, &successors, RECOVERED), "the recovered cluster does not serve")?;
-    if !has_consent {
+    if is_rehearsal {
         require(all_run_in(site, &lost, PRODUCTION), "a rehearsal stops production")?;
         return require(
             lost.is_empty() || site.hosts[survivor].has_seen_foreign_call,
@@ -149,8 +158,8 @@ fn continue_from_a_survivor(site: &mut Site) -> Verdict {
 fn rehearse_beside_a_new_member(site: &mut Site) -> Verdict {
     let [rehearsal, new] = [site.spare_host(), site.spare_host()];
     site.hosts[rehearsal].list = vec![rehearsal, new, any_member(site)];
-    let source = (site.draw(2) == 0).then_some(PRODUCTION);
-    site.write_seed(rehearsal, source, false);
+    let source = (site.draw(2) == 0).then(|| site.save_backup(PRODUCTION));
+    site.write_seed(rehearsal, source.as_ref(), true);
 
     site.add_member(PRODUCTION, new);
     site.hosts[new].list = site.members(PRODUCTION);
@@ -161,6 +170,26 @@ fn rehearse_beside_a_new_member(site: &mut Site) -> Verdict {
         "a rehearsal takes a member of production",
     )?;
     require(matches!(site.hosts[rehearsal].directory, Directory::Seed(_)), "a seed starts beside a quorum")
+}
+
+/// Runs a copy on a spare host, declared as a rehearsal or not. Production then adds that host, moves a
+/// member to it, or reaches it by an outdated lookup.
+fn reuse_the_host_of_a_copy(site: &mut Site) -> Verdict {
+    let members = site.members(PRODUCTION);
+    let [member, copy] = [any_member(site), site.spare_host()];
+    let is_rehearsal = site.draw(2) == 0;
+    site.hosts[copy].list = vec![copy];
+    site.write_seed(copy, Some(&site.save_backup(PRODUCTION)), is_rehearsal);
+    site.start_all(&[copy]);
+    require(site.runs_in(copy, RECOVERED), "a copy does not serve")?;
+
+    match site.draw(3) {
+        0 => site.add_member(PRODUCTION, copy),
+        1 => site.update_member(PRODUCTION, member, copy),
+        _ => site.hosts[member].mistaken_for = Some(copy),
+    }
+    site.start_all(&[]);
+    require(all_run_in(site, &members, PRODUCTION), "a copy stops production")
 }
 
 /// Returns the violations in the first `cases` lifetimes that end in `incident`, each with its case.
@@ -179,8 +208,14 @@ fn violations(
 #[test]
 fn rules_hold_in_clusters_that_have_changed() {
     let cases = if tenure_harness::long() { 1_000 } else { tenure_harness::size(10, 60) };
-    for incident in [clone_a_host, restore_everything, continue_from_a_survivor, rehearse_beside_a_new_member]
-    {
+    for incident in [
+        clone_a_host,
+        restore_everything,
+        continue_from_a_survivor,
+        continue_from_a_moved_member,
+        rehearse_beside_a_new_member,
+        reuse_the_host_of_a_copy,
+    ] {
         assert_eq!(violations(incident, cases, None).next(), None);
     }
 }
@@ -195,7 +230,7 @@ fn seed_notices_a_member_that_joins_between_two_responses() {
 #[test]
 #[ignore = "takes too long for the default run"]
 fn model_fails_without_any_one_rule() {
-    let removals: [(Rule, Incident, &str); 8] = [
+    let removals: [(Rule, Incident, &str); 12] = [
         (Rule::CallOwnAddress, clone_a_host, "a copy serves beside its original"),
         (Rule::MarkDirectory, clone_a_host, "a copy takes over"),
         (Rule::Invite, restore_everything, "a seed's member founds an empty cluster"),
@@ -208,6 +243,10 @@ fn model_fails_without_any_one_rule() {
         ),
         (Rule::RequireConsent, continue_from_a_survivor, "a rehearsal stops production"),
         (Rule::ExplicitFounding, restore_everything, "a waiting member founds an empty cluster"),
+        (Rule::PresumeSuccession, continue_from_a_moved_member, "a replaced member serves"),
+        (Rule::RequireConsent, continue_from_a_moved_member, "a rehearsal stops production"),
+        (Rule::RequireAddress, reuse_the_host_of_a_copy, "a copy stops production"),
+        (Rule::RefuseHostOfCopy, reuse_the_host_of_a_copy, "a copy stops production"),
     ];
 
     for (rule, incident, expected) in removals {

@@ -284,7 +284,7 @@ impl Model {
             let caller = ClusterId(cluster.timeline.cluster);
             let running = theirs.filter(|_| phase == Phase::Running).map(|theirs| &self.clusters[theirs]);
             running.is_some_and(|theirs| {
-                replaces(&theirs.timeline, theirs.member_at(other), caller, cluster.member_at(other))
+                replaces(&theirs.timeline, theirs.member_at(other), caller, cluster.member_at(other), None)
             })
         })
     }

@@ -11,6 +11,8 @@ use tenure_proto::internal::auth_change::Change;
 use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{AuthChange, AuthEnable, Author, Command, PasswordChange, UserAdd};
 use tenure_state::AuthRefusal;
+use tenure_state::auth::BUILT_IN_ROLES;
+use tenure_state::level;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
 
@@ -242,6 +244,20 @@ impl Auth for AuthService {
         &self,
         request: Request<AuthUserGrantRoleRequest>,
     ) -> Result<Response<AuthUserGrantRoleResponse>, Status> {
+        let role = &request.get_ref().role;
+        if BUILT_IN_ROLES.contains(&role.as_str()) {
+            self.catch_up().await?;
+            let machine = self.view.machine();
+            if machine.auth().is_built_in(role) && machine.level() < level::BUILT_IN_ROLES {
+                let text = format!(
+                    "tenure: the role {role} needs feature level {}, and the cluster has {}; finish the upgrade first",
+                    level::BUILT_IN_ROLES,
+                    machine.level()
+                );
+                return Err(ErrorKind::Refused.status(Code::FailedPrecondition, text));
+            }
+        }
+
         let header = self.write_as_caller(request, Change::UserGrantRole).await?;
         Ok(Response::new(AuthUserGrantRoleResponse { header }))
     }
@@ -258,7 +274,14 @@ impl Auth for AuthService {
         &self,
         request: Request<AuthRoleAddRequest>,
     ) -> Result<Response<AuthRoleAddResponse>, Status> {
-        check_new_name(&request.get_ref().name)?;
+        let name = &request.get_ref().name;
+        check_new_name(name)?;
+        if BUILT_IN_ROLES.contains(&name.as_str()) {
+            let text =
+                format!("tenure: the role {name} is built in; grant it with `tenure user grant USER {name}`");
+            return Err(ErrorKind::Refused.status(Code::InvalidArgument, text));
+        }
+
         let header = self.write_as_caller(request, |request| Change::RoleAdd(request.name)).await?;
         Ok(Response::new(AuthRoleAddResponse { header }))
     }
@@ -280,6 +303,9 @@ impl Auth for AuthService {
             access.require_root().map_err(status::denied)?;
         }
 
+        if auth.is_built_in(name) {
+            return Ok(Response::new(AuthRoleGetResponse { header, perm: Vec::new() }));
+        }
         let role = auth.role(name).ok_or_else(|| status::denied(AuthRefusal::RoleNotFound))?;
         let perm = if name == tenure_state::auth::ROOT {
             vec![root_permission()]

@@ -57,8 +57,10 @@ impl Watch for WatchService {
             authentication::author(&request).unwrap_or_else(|_| authentication::invalid_token_author());
         let audit = request.extensions().get().cloned();
         let reached = request.metadata().get("tenure-reached").and_then(|value| value.to_str().ok());
+        let reached = reached.and_then(|text| text.parse().ok()).map(Revision);
         let state = StreamState {
-            reached: reached.and_then(|text| text.parse().ok()).map(Revision),
+            reached,
+            is_resumed: reached > Some(Revision(0)),
             wants_heartbeats: request.metadata().contains_key("tenure-heartbeat"),
             requests: Some(request.into_inner()),
             stream: self.watches.open(Some(author)),
@@ -87,6 +89,8 @@ struct StreamState {
     wants_heartbeats: bool,
     /// A revision that the client has got from this cluster, until this member has reached it.
     reached: Option<Revision>,
+    /// The client has named such a revision.
+    is_resumed: bool,
     /// `None` once the client has closed its side. It may still read responses.
     requests: Option<Streaming<WatchRequest>>,
     stream: WatchStream,
@@ -177,7 +181,7 @@ impl StreamState {
 
     /// Creates a watcher. Like etcd, this reports a failure as both created and canceled.
     fn create_watcher(&mut self, request: &WatchCreateRequest) -> WatchResponse {
-        match self.stream.create(&WatchSpec::from(request)) {
+        match self.stream.create_or_resume(&WatchSpec::from(request), self.is_resumed) {
             Ok(created) => WatchResponse {
                 header: Some(self.headers.at(created.revision)),
                 watch_id: created.watch_id.0,

@@ -129,6 +129,8 @@ impl Authenticator {
         let claims = match method.access {
             Access::Anyone | Access::Permission(_) => return Ok(caller),
             Access::User => Claims::default(),
+            Access::Backup => claims::to_save_backups(),
+            Access::Operator(_) => claims::to_operate(Claims::default()),
             Access::Root => claims::to_administer(),
         };
         let author = caller.author().map_err(status::denied)?;

@@ -181,7 +181,11 @@ impl ElectionsApi for ElectionsService {
 
     async fn depose(&self, request: Request<DeposeRequest>) -> Result<Response<DeposeResponse>, Status> {
         let author = authentication::author(&request)?;
-        let store = self.store.open(&author, claims::to_administer()).await?;
+        let DeposeRequest { name, skip_delay, .. } = request.get_ref();
+        let store = self
+            .store
+            .open(&author, claims::to_revoke(claims::to_write(ELECTION, name), *skip_delay))
+            .await?;
 
         let response = elections(&store).depose(request.get_ref()).await.map_err(reason::from_error)?;
         Ok(Response::new(DeposeResponse { header: self.header(response.header), ..response }))
@@ -192,7 +196,8 @@ impl ElectionsApi for ElectionsService {
         request: Request<DeleteElectionRequest>,
     ) -> Result<Response<DeleteElectionResponse>, Status> {
         let author = authentication::author(&request)?;
-        let store = self.store.open(&author, claims::to_administer()).await?;
+        let claims = claims::to_operate(claims::to_write(ELECTION, &request.get_ref().name));
+        let store = self.store.open(&author, claims).await?;
 
         let response = elections(&store).delete(request.get_ref()).await.map_err(reason::from_error)?;
         Ok(Response::new(DeleteElectionResponse { header: self.header(response.header), ..response }))
@@ -203,9 +208,8 @@ impl ElectionsApi for ElectionsService {
         request: Request<ElectionPolicyRequest>,
     ) -> Result<Response<ElectionPolicyResponse>, Status> {
         let author = authentication::author(&request)?;
-        // Setting a policy requires root; reading it does not.
         let claims = match request.get_ref().set {
-            Some(_) => claims::to_administer(),
+            Some(_) => claims::to_operate(claims::to_write(ELECTION, &request.get_ref().name)),
             None => claims::to_read(ELECTION, &request.get_ref().name),
         };
         let store = self.store.open(&author, claims).await?;

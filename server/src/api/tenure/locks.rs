@@ -213,7 +213,13 @@ impl Locks for LocksService {
         let BreakLockRequest { name, token, reason, by, skip_delay, session_id, owner_id } =
             request.into_inner();
         let owner = explicit_owner(session_id, owner_id);
-        let store = self.store.open(&author, claims::to_administer()).await?;
+        let store =
+            self.store.open(&author, claims::to_revoke(claims::to_write(LOCK, &name), skip_delay)).await?;
+        if token == 0 && skip_delay {
+            let broken = lock::skip_delay(&store, &name, self.store.unix_ms()).await;
+            let broken = broken.map_err(reason::from_error)?;
+            return Ok(Response::new(BreakLockResponse { header: self.header(), broken, max_wait_s: 0 }));
+        }
 
         let break_request = lock::BreakRequest { reason, by, skip_delay, unix_ms: self.store.unix_ms() };
         let broken = lock::break_grant(&store, &name, Token(token), owner.as_ref(), &break_request).await;
@@ -236,7 +242,7 @@ impl Locks for LocksService {
         let LockPolicyRequest { name, set } = request.into_inner();
 
         if let Some(policy) = &set {
-            let store = self.store.open(&author, claims::to_administer()).await?;
+            let store = self.store.open(&author, claims::to_operate(claims::to_write(LOCK, &name))).await?;
             lock::set_policy(&store, &name, policy).await.map_err(reason::from_error)?;
         }
 

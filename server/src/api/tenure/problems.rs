@@ -75,7 +75,8 @@ impl problems_server::Problems for ProblemsService {
     async fn retire(&self, request: Request<RetireRequest>) -> Result<Response<RetireResponse>, Status> {
         let needed = |request: &RetireRequest| match &request.subject {
             Some(Subject::Job(name)) => claims::to_run_job(name),
-            _ => claims::to_administer(),
+            Some(Subject::Service(name)) => claims::to_operate(claims::to_write(SERVICE, name)),
+            Some(Subject::Host(_)) | None => claims::to_operate_host(),
         };
         let (store, request) = self.store.open_for(request, needed).await?;
 

@@ -118,7 +118,7 @@ impl Registry for RegistryService {
         request: Request<SetHostDrainRequest>,
     ) -> Result<Response<SetHostDrainResponse>, Status> {
         let claims = match request.get_ref().service.as_str() {
-            "" => claims::to_administer(),
+            "" => claims::to_operate_host(),
             service => claims::to_write(SERVICE, service),
         };
         let (store, request) = self.store.open_for(request, |_| claims).await?;
@@ -203,9 +203,19 @@ impl Registry for RegistryService {
         &self,
         request: Request<SetServicePolicyRequest>,
     ) -> Result<Response<SetServicePolicyResponse>, Status> {
-        let (store, request) = self.store.open_for(request, |_| claims::to_administer()).await?;
+        let author = authentication::author(&request)?;
+        let request = request.into_inner();
+        let store =
+            self.store.open(&author, claims::to_operate(claims::to_write(SERVICE, &request.service))).await?;
         store.check_space(request.encoded_len()).await.map_err(reason::from_failure)?;
 
+        if let Some(check) = request.policy.as_ref().and_then(|policy| policy.check.as_ref()) {
+            tenure_health::validate_path(check).map_err(|text| reason::invalid(format!("tenure: {text}")))?;
+        }
+
+        if self.store.is_limited(&author) {
+            return Ok(Response::new(call_recipe!(self, store.set_limited_policy(request))));
+        }
         Ok(Response::new(call_recipe!(self, store.set_policy(request))))
     }
 
@@ -233,14 +243,15 @@ impl Registry for RegistryService {
         &self,
         request: Request<EndProtectionRequest>,
     ) -> Result<Response<EndProtectionResponse>, Status> {
-        let (store, request) = self.store.open_for(request, |_| claims::to_administer()).await?;
+        let claims = claims::to_operate(claims::to_write(SERVICE, &request.get_ref().service));
+        let (store, request) = self.store.open_for(request, |_| claims).await?;
         Ok(Response::new(call_recipe!(self, store.end_protection(request))))
     }
 }
 
 impl RegistryService {
-    /// Clears the values of health check headers, which may hold credentials, unless the caller may
-    /// set policies.
+    /// Clears the values of health check headers, which may hold credentials, unless the caller
+    /// has the role `root`.
     async fn redact_check_headers(&self, author: &Author, response: &mut ListServicesResponse) {
         let checks =
             response.services.iter_mut().filter_map(|service| service.policy.as_mut()?.check.as_mut());

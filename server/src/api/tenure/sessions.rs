@@ -200,8 +200,13 @@ impl Sessions for SessionService {
         request: Request<KillSessionRequest>,
     ) -> Result<Response<KillSessionResponse>, Status> {
         let author = authentication::author(&request)?;
-        let store = self.store.open(&author, claims::to_administer()).await?;
         let KillSessionRequest { session, reason, by, skip_delay } = request.into_inner();
+        // The check of the session's keys needs a current state, in which the session exists.
+        if self.store.is_limited(&author) {
+            self.store.catch_up().await?;
+        }
+        let involved = claims::with_session(Claims::default(), session);
+        let store = self.store.open(&author, claims::to_revoke(involved, skip_delay)).await?;
         let end_record =
             Ended { session, reason, by, skip_delay, unix_ms: self.store.unix_ms(), ..Ended::default() };
 

@@ -7,6 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use tenure_proto::etcdserverpb::AuthStatusRequest;
 use tenure_proto::internal::Author;
+use tenure_state::auth::OPERATOR;
 use tenure_state::{Access, AuthRefusal, Machine};
 use tonic::codegen::http::request::Parts;
 
@@ -19,8 +20,8 @@ const PATIENCE: Duration = Duration::from_secs(1);
 const LOGIN_ENDED: &str =
     "Your login has ended: it has expired, the password has changed, or the user was removed.";
 
-/// Returns `user`, and its `permissions` if it is limited; or `refusal` if it must log in. Returns `None`
-/// if this member cannot tell now.
+/// Returns `user`, with `permissions` and `operator` if it is limited; or `refusal` if it must log in.
+/// Returns `None` if this member cannot tell now.
 pub async fn describe(shared: &Shared, head: &Parts) -> Option<Value> {
     let method = Method::of(Rpc::AuthStatus);
     let identify =
@@ -35,7 +36,7 @@ pub async fn describe(shared: &Shared, head: &Parts) -> Option<Value> {
 fn describe_author(machine: &Machine, author: &Author) -> Value {
     match machine.access(Some(author)) {
         Ok(Access::Full) => json!({ "user": author.user }),
-        Ok(Access::Limited { name, auth, .. }) => {
+        Ok(access @ Access::Limited { name, auth, .. }) => {
             let roles = auth.user(name).into_iter().flat_map(|user| &user.roles);
             let permissions = roles.filter_map(|role| auth.role(role)).flat_map(|role| role.permissions());
             let permissions = permissions.map(|permission| {
@@ -45,7 +46,8 @@ fn describe_author(machine: &Machine, author: &Author) -> Value {
                     "range_end": STANDARD.encode(&permission.range_end),
                 })
             });
-            json!({ "user": name, "permissions": permissions.collect::<Value>() })
+            let is_operator = access.has_built_in_role(OPERATOR);
+            json!({ "user": name, "permissions": permissions.collect::<Value>(), "operator": is_operator })
         }
         Ok(Access::Anonymous) => json!({ "refusal": "Authentication is enabled." }),
         Err(AuthRefusal::InvalidToken) => json!({ "refusal": LOGIN_ENDED }),

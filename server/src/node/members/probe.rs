@@ -2,11 +2,14 @@
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use tenure_data::ids::MemberId;
+use tenure_data::recovery::replaces;
+use tenure_data::urls::Address;
 use tenure_grpc::internal::joining_client::JoiningClient;
 use tenure_problems::clocks::{Reading, SKEW_MAX_MS};
-use tenure_proto::internal::DescribeRequest;
+use tenure_proto::internal::{ClusterDescription, DescribeRequest};
 
-use super::Members;
+use super::{Members, Refused};
 use crate::peers::Purpose;
 
 /// The state of a member that responds.
@@ -39,6 +42,24 @@ impl Members {
         let round_trip_ms = self.clock.now_ms() - sent_ms;
         let ahead_ms = description.unix_ms.wrapping_sub(sent_unix_ms + round_trip_ms / 2).cast_signed();
         Some(Probed { applied: description.applied, clock: Reading { ahead_ms, round_trip_ms } })
+    }
+
+    /// Fails if a recovered cluster runs at `peer_urls`, and would stop the members of this one when they
+    /// call `member` there.
+    pub(super) async fn check_no_successor(&self, member: u64, peer_urls: &[String]) -> Result<(), Refused> {
+        let peers = &self.membership.peers;
+        let mut client = JoiningClient::new(peers.channel_to(peer_urls));
+        let call = client.describe(DescribeRequest::default());
+        let Ok(Ok(response)) = tokio::time::timeout(self.settings.election_timeout, call).await else {
+            return Ok(());
+        };
+
+        let ClusterDescription { cluster, member: receiver, timeline, .. } = response.into_inner();
+        let called = Address::parse(peer_urls);
+        let stops = timeline.is_some_and(|timeline| {
+            replaces(&timeline, MemberId(receiver), peers.cluster(), MemberId(member), Some(&called))
+        });
+        if stops && cluster != peers.cluster().0 { Err(Refused::HostRunsCopy) } else { Ok(()) }
     }
 
     /// Returns the median wall-clock time of the voters that respond, and the lower one on a tie,

@@ -26,6 +26,8 @@ pub enum Refused {
     NotALearner,
     LearnerNotReady,
     BadPeerUrls,
+    /// A cluster that was recovered from this one runs at the new peer URLs.
+    HostRunsCopy,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -120,7 +120,8 @@ pub async fn check_removal(peers: &Peers, peer: u64) {
     let cluster = peers.cluster();
     let responder = MemberId(description.member);
     let is_successor = |timeline| {
-        replaces(timeline, responder, cluster, MemberId(peer)) || supersedes(timeline, peers.timeline())
+        replaces(timeline, responder, cluster, MemberId(peer), Some(&peers.address(peer)))
+            || supersedes(timeline, peers.timeline())
     };
     if description.timeline.as_ref().is_some_and(is_successor) {
         peers.mark_replaced(responder);
@@ -168,7 +169,7 @@ pub fn decode_outcome(outcome: MembershipOutcome) -> Result<ChangeResult, Error>
 fn encode_refusal(refused: Refused) -> Refusal {
     match refused {
         Refused::IdExists => Refusal::IdExists,
-        Refused::PeerUrlsExist => Refusal::PeerUrlsExist,
+        Refused::PeerUrlsExist | Refused::HostRunsCopy => Refusal::PeerUrlsExist,
         Refused::NotFound => Refusal::MemberNotFound,
         Refused::NotEnoughStarted => Refusal::NotEnoughStarted,
         Refused::Unhealthy => Refusal::Unhealthy,

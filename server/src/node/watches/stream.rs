@@ -71,14 +71,23 @@ impl WatchStream {
         WatchStream { watches, id, waker, author, state }
     }
 
-    /// Creates a watcher, if the stream's user may read its keys.
+    /// Creates a watcher, if the stream's user may read its keys. It is cancelled as compacted if it
+    /// continues from a revision of a lost history.
     pub fn create(&self, spec: &WatchSpec) -> Result<Created, CreateError> {
-        {
+        let is_resumed = false;
+        self.create_or_resume(spec, is_resumed)
+    }
+
+    /// Does [`WatchStream::create`]. A watcher that `is_resumed` may have been waiting for a future revision,
+    /// so its start says nothing about a loss.
+    pub fn create_or_resume(&self, spec: &WatchSpec, is_resumed: bool) -> Result<Created, CreateError> {
+        let floor = {
             let machine = self.watches.view.machine();
             let access = machine.access(self.author.as_ref());
             access.and_then(|access| access.check_read(&spec.interval)).map_err(CreateError::Denied)?;
-        }
-        self.watches.hub.lock().watchers.create(self.id, spec)
+            machine.floor_after_loss(spec.start).filter(|_| !is_resumed)
+        };
+        self.watches.hub.lock().watchers.create_with_floor(self.id, spec, floor)
     }
 
     /// Checks the next batch of watchers, and cancels those whose keys the user may no longer read.

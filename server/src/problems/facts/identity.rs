@@ -16,6 +16,7 @@ use crate::peers::Peers;
 pub struct IdentityMetrics {
     members: Members,
     peers: Peers,
+    node_name: String,
     advertised: Option<Address>,
     /// The members in the flags. `None` if those are not set, and empty if they are invalid.
     configured: Option<Vec<Address>>,
@@ -40,6 +41,7 @@ impl IdentityMetrics {
         IdentityMetrics {
             members: node.members.clone(),
             peers: node.peers.clone(),
+            node_name: config.membership.node_name.clone(),
             advertised: config.advertised_address(),
             configured: flags.map(|flags| flags.map(|flags| flags.addresses()).unwrap_or_default()),
             stale_address: gauge(
@@ -56,6 +58,7 @@ impl IdentityMetrics {
     }
 
     pub fn update(&self, facts: &mut MemberFacts) {
+        facts.node_name.clone_from(&self.node_name);
         let source = self.peers.timeline().map(source_of);
         let caller = self.peers.foreign_calls().caller();
         facts.is_called_by_predecessor = caller.is_some() && caller == source;

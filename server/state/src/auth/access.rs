@@ -157,7 +157,7 @@ impl Access<'_> {
     /// services use claims to declare the keys and leases that a command requires.
     pub fn check_claims(self, claims: &Claims, leases: &Leases) -> AuthResult {
         self.require_user()?;
-        if claims.root {
+        if claims.root && !self.has_built_in_role(&claims.or_role) {
             self.require_root()?;
         }
 
@@ -171,11 +171,27 @@ impl Access<'_> {
         let client_keys = claims.keys.iter().find(|claim| !is_internal(&claim.key));
         for lease in claims.leases.iter().filter_map(|id| leases.get(LeaseId(*id))) {
             match client_keys {
+                _ if claims.root => self.check_kill(lease)?,
                 Some(claim) => self.check_attach(lease, &claim.key, &claim.range_end)?,
                 None => self.require_owner(lease).and_then(|()| self.check_lease(lease))?,
             }
         }
         Ok(())
+    }
+
+    /// Returns whether the caller is a limited user with this one of the built-in roles.
+    pub fn has_built_in_role(self, role: &str) -> bool {
+        let Access::Limited { name, auth, .. } = self else { return false };
+        auth.is_built_in(role) && auth.user(name).is_some_and(|user| user.roles.contains(role))
+    }
+
+    /// Requires that an operator may write all keys of a client's lease. The lease of a timer is
+    /// root's, because ending it would skip a delay.
+    fn check_kill(self, lease: &Lease) -> AuthResult {
+        let is_of_client =
+            lease.is_session() || lease.owner != LeaseOwner::Internal && !lease.keys.is_empty();
+        let may_write = self.denied_keys(lease, AccessMode::Write).next().is_none();
+        if is_of_client && may_write { Ok(()) } else { self.require_root() }
     }
 
     /// Checks the caller's permissions for a command's guards and operation.

@@ -133,9 +133,9 @@ impl Auth {
 
     /// Grants a role to a user. Returns `None` if the user already has it.
     fn grant_role(&mut self, grant: &AuthUserGrantRoleRequest) -> Result<Option<Vec<Write>>, AuthRefusal> {
+        let needs_record = grant.role != ROOT && !self.is_built_in(&grant.role);
         let user = self.users.get_mut(&grant.user).ok_or(AuthRefusal::UserNotFound)?;
-        // The role `root` needs no record.
-        if grant.role != ROOT && !self.roles.contains_key(&grant.role) {
+        if needs_record && !self.roles.contains_key(&grant.role) {
             return Err(AuthRefusal::RoleNotFound);
         }
         let is_new = user.roles.insert(grant.role.clone());

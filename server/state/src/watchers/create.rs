@@ -109,6 +109,17 @@ impl Watchers {
     /// Creates a watcher on an open stream. Pull the stream afterwards, because the request may
     /// start in the past.
     pub fn create(&mut self, id: StreamId, spec: &WatchSpec) -> Result<Created, CreateError> {
+        self.create_with_floor(id, spec, None)
+    }
+
+    /// Does [`Watchers::create`]. With a `floor`, the watcher is cancelled as if its start had been
+    /// compacted up to there.
+    pub fn create_with_floor(
+        &mut self,
+        id: StreamId,
+        spec: &WatchSpec,
+        floor: Option<Revision>,
+    ) -> Result<Created, CreateError> {
         let limit = self.limits.watchers;
         let used = self.watchers.len();
         let stream = self.stream(id).expect("the caller opened this stream and has not closed it");
@@ -135,6 +146,10 @@ impl Watchers {
 
         let slot = self.insert(id, watch_id, spec);
         let watcher = self.watchers.get_mut(slot).expect("the watcher was just inserted");
+        if let Some(floor) = floor {
+            watcher.state = State::Compacted;
+            watcher.cursor = floor;
+        }
         let stream = self.streams.get_mut(id.slot).expect("the stream is open");
         stream.watchers.insert(watch_id, slot);
         stream.latest_start = stream.latest_start.max(spec.start);

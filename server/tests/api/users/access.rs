@@ -10,6 +10,7 @@ mod routes;
 
 use prost_reflect::MethodDescriptor;
 use tenure_harness::Deadline;
+use tenured::methods::{Access, Method, Rpc};
 use tonic::Code;
 
 use super::TIMEOUT;
@@ -63,12 +64,34 @@ fn every_method_has_a_valid_request() {
     }
 }
 
+#[test]
+fn built_in_roles_serve_exactly_where_the_table_of_permissions_says() {
+    for rpc in Rpc::ALL {
+        let signature = rpc.signature();
+        let is_of_rpc = |call: &Call| {
+            call.method.name() == signature.name
+                && call.method.parent_service().full_name() == signature.service
+        };
+        let mut tested: Vec<_> =
+            calls().filter(is_of_rpc).filter_map(|call| call.caller.built_in_role()).collect();
+        tested.dedup();
+
+        let listed = match Method::of(*rpc).access {
+            Access::Backup => Some("tenure:backup"),
+            Access::Operator(_) => Some("tenure:operator"),
+            Access::Permission(text) => Some("tenure:operator").filter(|role| text.contains(role)),
+            Access::Anyone | Access::User | Access::Root => None,
+        };
+        assert_eq!(tested, Vec::from_iter(listed), "{rpc:?}");
+    }
+}
+
 async fn assert_refusals(fixture: &Fixture, entrance: Entrance) {
     let before = fixture.state().await;
 
     let mut failures = Vec::new();
     for call in calls().filter(|call| entrance.serves(&call.method)) {
-        for caller in Caller::ALL.into_iter().filter(|caller| *caller < call.caller) {
+        for caller in Caller::ALL.into_iter().filter(|caller| !caller.covers(call.caller)) {
             let result = fixture.send(entrance, caller, &call.method, call.request).await;
             if result != Err(caller.refusal()) {
                 failures.push(format!("{caller:?} {} {}: {result:?}", call.method.full_name(), call.request));

@@ -6,12 +6,16 @@
    start elsewhere. Errors must end within one TTL, the staleness limit and one check interval.
 4. The quorum is lost. All clients must keep reaching the replacements.
 5. The cluster recovers, and all instances go into maintenance. No client may reach them any more.
+
+Members answer late by default. With the argument `strict`, they have `--dns-max-stale`, and only
+steps 3 and 4 run.
 """
 
 import os
 import re
 import signal
 import subprocess
+import sys
 import time
 import urllib.request
 from collections.abc import Callable
@@ -24,6 +28,7 @@ from recipes import HOME, PAGE, RESOLVER_PORT, UNBOUND_SETTINGS, running, wait_f
 
 TTL_S = 5
 MAX_STALE_S = 5
+IS_STRICT = "strict" in sys.argv
 CHECK_INTERVAL_S = 1
 DNS_TTL_S = 5
 MEMBERS = (1, 2, 3)
@@ -54,9 +59,11 @@ def request(port: int) -> set[str]:
         return set()
 
 
-def query(server: str, port: int, pattern: str = r"\sA\s+([0-9.]+)") -> set[str]:
-    """Return the matches in dig's output for the service; by default its addresses."""
-    command = ["dig", "+tries=1", "+time=3", f"@{server}", "-p", str(port), "web.service.tenure"]
+def query(
+    server: str, port: int, pattern: str = r"\sA\s+([0-9.]+)", name: str = "web.service.tenure"
+) -> set[str]:
+    """Return the matches in dig's output for a name; by default the service's addresses."""
+    command = ["dig", "+tries=1", "+time=3", f"@{server}", "-p", str(port), name]
     return set(
         re.findall(pattern, subprocess.run(command, capture_output=True, text=True, check=False).stdout)
     )
@@ -93,13 +100,14 @@ def remove_filters() -> None:
         run(f"ip netns exec host{member} nft flush ruleset")
 
 
-def wait_for_status(status: str) -> None:
+def wait_for_status(status: str, name: str = "web.service.tenure") -> None:
     for member in MEMBERS:
-        wait_for(partial(query, address(member), 8600, r"status: (\w+)"), {status})
+        wait_for(partial(query, address(member), 8600, r"status: (\w+)", name), {status})
 
 
 def start_members() -> None:
     cluster = ",".join(f"m{member}=http://{address(member)}:2380" for member in MEMBERS)
+    limit = f"--dns-max-stale {MAX_STALE_S}s" if IS_STRICT else ""
     for member in MEMBERS:
         url = f"http://{address(member)}"
         start_on(
@@ -107,7 +115,7 @@ def start_members() -> None:
             f"tenured --name m{member} --data-dir {HOME}/m{member} --initial-cluster {cluster}"
             f" --listen-client-urls {url}:2379 --advertise-client-urls {url}:2379"
             f" --listen-peer-urls {url}:2380 --initial-advertise-peer-urls {url}:2380"
-            f" --listen-dns {address(member)} --dns-max-stale {MAX_STALE_S}s",
+            f" --listen-dns {address(member)} {limit}",
         )
     wait_for_status("NXDOMAIN")
 
@@ -224,7 +232,7 @@ def check_dead_host_and_cut_off_member() -> None:
 def check_lost_quorum() -> None:
     filter_packets(2, f"ip saddr {address(1)}-{address(3)} drop")
     errors = last_errors(MAX_STALE_S, NEW_HOST)
-    wait_for_status("SERVFAIL")
+    wait_for_status("SERVFAIL", "web.service.tenure" if IS_STRICT else "db.leader.tenure")
 
     errors |= last_errors(4 * DNS_TTL_S, NEW_HOST)
     assert not errors, errors
@@ -233,7 +241,7 @@ def check_lost_quorum() -> None:
 
 def check_removal_of_last_instances() -> None:
     remove_filters()
-    wait_for_status("NOERROR")
+    wait_for_status("NXDOMAIN", "db.leader.tenure")
 
     for port in INSTANCE_PORTS:
         run(f"tenure maintenance web {address(NEW_HOST)}:{port} on")
@@ -260,11 +268,13 @@ def main() -> None:
         for client in CLIENTS.values():
             wait_for(client, {address(OLD_HOST)})
 
-        check_full_partition()
-        check_loss_of_half_the_instances()
+        if not IS_STRICT:
+            check_full_partition()
+            check_loss_of_half_the_instances()
         check_dead_host_and_cut_off_member()
         check_lost_quorum()
-        check_removal_of_last_instances()
+        if not IS_STRICT:
+            check_removal_of_last_instances()
 
 
 if __name__ == "__main__":

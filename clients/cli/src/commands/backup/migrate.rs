@@ -7,6 +7,7 @@
 //! leases revisions         copy leases and keep them alive; raise the target's revision
 //! cluster_wide rules       what belongs to no prefix: users (users, accounts) and policies
 //! identity v2              detect a shared cluster ID; copy the keys of the v2 API
+//! protection               refuse a target that is less protected than the source
 //! writers verdict          find clients that still use the source; the last line and exit code
 //! bolt etcd_file           read a bbolt database; interpret etcd's data in it
 //! ```
@@ -23,6 +24,7 @@ mod follow;
 mod identity;
 mod leases;
 mod policies;
+mod protection;
 mod retry;
 mod revisions;
 mod rules;
@@ -80,6 +82,7 @@ impl Migrate {
         let migration = Migration { source, target, leases, range, keep_others: self.keep_others };
 
         interruptible(&mut signals, migration.source.check_access()).await?;
+        interruptible(&mut signals, protection::check(&self, &migration.source, &migration.target)).await?;
         let mut v2_keys = interruptible(&mut signals, V2Keys::plan(&self, &migration, &source_login)).await?;
         let mut target_is_empty = interruptible(&mut signals, self.check_target(&migration)).await?;
         let cluster_wide = interruptible(&mut signals, self.copy_cluster_wide(&migration)).await?;

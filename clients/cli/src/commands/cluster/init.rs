@@ -1,6 +1,5 @@
 //! The subcommand `init`, which writes the seed of a new cluster without keys.
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -9,7 +8,7 @@ use tenure_data::bootstrap::{Bootstrap, DEFAULT_PEER_URL};
 use tenure_data::data_dir::{self, DEFAULT_TOKEN};
 use tenure_data::restore::{self, Plan};
 use tenure_data::{init, urls};
-use tenure_state::auth::{NAME_BYTES_MAX, ROOT};
+use tenure_state::auth::{BACKUP, NAME_BYTES_MAX, ROOT};
 
 use crate::commands::backup::snapshot::write_seed;
 use crate::failure::Failure;
@@ -24,7 +23,7 @@ Do not run it at every start or deployment: after a loss of all data, it would c
 
 Examples:
   tenure init --data-dir /var/lib/tenure/data
-  tenure init --data-dir /var/lib/tenure/data --auth --admin backup";
+  tenure init --data-dir /var/lib/tenure/data --auth --backup-user backup";
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
@@ -41,22 +40,25 @@ pub struct Init {
     /// Add another user with the role root and without a password; repeatable, and implies --auth
     #[arg(long, value_name = "NAME", value_parser = parse_user)]
     admin: Vec<String>,
+    /// Add a user with the role tenure:backup and without a password; implies --auth
+    #[arg(long, value_name = "NAME", value_parser = parse_user)]
+    backup_user: Option<String>,
 }
 
 impl Init {
     pub fn run(self) -> Result<(), Failure> {
-        let mut administrators: BTreeSet<&str> = self.admin.iter().map(String::as_str).collect();
-        if self.auth || !administrators.is_empty() {
-            administrators.insert(ROOT);
+        let mut users = init::Users::from_iter(self.backup_user.map(|name| (name, BACKUP.to_owned())));
+        users.extend(self.admin.into_iter().map(|name| (name, ROOT.to_owned())));
+        if self.auth || !users.is_empty() {
+            users.insert(ROOT.to_owned(), ROOT.to_owned());
         }
 
         // Accept the result of an earlier run, so that an interrupted installation can be repeated.
-        let is_same = |found: Vec<String>| found.iter().eq(&administrators);
-        if self.wal_dir.is_none() && init::unused_seed(&self.data_dir).is_some_and(is_same) {
+        if self.wal_dir.is_none() && init::unused_seed(&self.data_dir).is_some_and(|found| found == users) {
             return print_line(&format!("{} is initialized already, and unused", self.data_dir.display()));
         }
 
-        let bytes = init::empty_backup(&administrators).map_err(Failure::failed)?;
+        let bytes = init::empty_backup(&users).map_err(Failure::failed)?;
         let backup = VerifiedBackup::verify(bytes.as_slice()).map_err(Failure::failed)?;
 
         // The server's flags replace this member at the first start.

@@ -14,7 +14,8 @@ use crate::output::{escape, print_line, warn};
 
 const EXAMPLES: &str = "\
 Ends the problems and alerts of NAME, and refuses if it is still in use. The name can be used again.
-With authentication, it needs the role root; for a job, the permission to run it is enough.
+With authentication, it needs the role tenure:operator and the permission to write NAME; for a job,
+the permission to run it is enough.
 
 Examples:
   tenure retire service billing

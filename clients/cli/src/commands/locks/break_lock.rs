@@ -18,11 +18,13 @@ Revokes only the grant with this fencing token, so a newer holder is never revok
 holder waits for the revoked holder to stop, for at most one session TTL. If the holder is known to be
 dead, pass --skip-delay, which also works in a second call.
 
-With the token of a term, it deposes the leader of an election in the same way.
+With the token of a term, it deposes the leader of an election in the same way. Without a token,
+--skip-delay ends a lock delay that is in progress, such as one after a recovery.
 
 Examples:
   tenure break jobs/nightly --token 812 --reason 'the host is dead'
-  tenure break db/main --token 907 --reason 'the primary hangs'";
+  tenure break db/main --token 907 --reason 'the primary hangs'
+  tenure break export --skip-delay";
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
@@ -30,8 +32,8 @@ pub struct Break {
     /// Name of the lock or election
     name: String,
     /// Fencing token of the grant or term to revoke
-    #[arg(long, value_name = "TOKEN")]
-    token: i64,
+    #[arg(long, value_name = "TOKEN", required_unless_present = "skip_delay", value_parser = clap::value_parser!(i64).range(1..))]
+    token: Option<i64>,
     /// Reason to report to the holder and to observers
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     reason: String,
@@ -52,9 +54,11 @@ impl Break {
     /// Revokes the grant or term with the given fencing token. Fails if it has already ended.
     pub async fn run(self) -> Result<(), Failure> {
         let client = self.endpoints.client()?;
+        let Some(token) = self.token else { return skip_delay(&client, self.name).await };
+
         let request = BreakLockRequest {
             name: self.name.clone(),
-            token: self.token,
+            token,
             reason: self.reason.clone(),
             by: labels::operator(),
             skip_delay: self.skip_delay,
@@ -64,12 +68,12 @@ impl Break {
         let response = client.admin().break_lock(request).await?;
 
         announce_wait(response.max_wait_s);
-        if response.broken { print_line("broken") } else { self.depose(&client).await }
+        if response.broken { print_line("broken") } else { self.depose(&client, token).await }
     }
 
     /// Deposes the leader, if the name is that of an election and the token that of its last term.
-    async fn depose(self, client: &Client) -> Result<(), Failure> {
-        let Break { name, token, .. } = &self;
+    async fn depose(self, client: &Client, token: i64) -> Result<(), Failure> {
+        let name = &self.name;
         let state = inspect_election(client, name).await?;
         let Some(term) = state.term else {
             return Err(Failure::failed(format!("lock {name} is no longer held with token {token}")));
@@ -78,7 +82,7 @@ impl Break {
         let leader = term.leader.unwrap_or_default();
         let is_selected = self.session.is_none_or(|session| session == leader.session_id)
             && self.owner.as_ref().is_none_or(|owner| *owner == leader.id);
-        if term.token == *token && is_selected {
+        if term.token == token && is_selected {
             // Ignore a failure to read the warnings, which must not keep a leader from being deposed.
             let problems = problems::of_name(client, name).await.unwrap_or_default();
             for problem in problems.iter().filter(|problem| problem.code == "election-degraded") {
@@ -87,8 +91,7 @@ impl Break {
 
             let by = format!("by {}", labels::operator());
             let note = if self.reason.is_empty() { by } else { format!("{} ({by})", self.reason) };
-            let request =
-                DeposeRequest { name: name.clone(), token: *token, note, skip_delay: self.skip_delay };
+            let request = DeposeRequest { name: name.clone(), token, note, skip_delay: self.skip_delay };
             let response = client.admin().depose(request).await?;
 
             announce_wait(response.max_wait_s);
@@ -102,4 +105,19 @@ impl Break {
             "{name} has no running term and no grant{holder} with token {token}; see `tenure show {name}`"
         )))
     }
+}
+
+/// Ends the lock delays of the lock and of the election with this name. Fails if there is none.
+async fn skip_delay(client: &Client, name: String) -> Result<(), Failure> {
+    let lock = BreakLockRequest { name: name.clone(), skip_delay: true, ..BreakLockRequest::default() };
+    let election = DeposeRequest { name: name.clone(), skip_delay: true, ..DeposeRequest::default() };
+    let had_lock_delay = client.admin().break_lock(lock).await?.broken;
+    let had_election_delay = client.admin().depose(election).await?.outcome() == Outcome::DelaySkipped;
+
+    if had_lock_delay || had_election_delay {
+        return print_line("skipped the lock delay");
+    }
+    Err(Failure::failed(format!(
+        "{name} has no lock delay in progress; to revoke a grant, add the --token that `tenure show {name}` prints"
+    )))
 }

@@ -15,7 +15,8 @@ The instance stays drained after the deadline and after a restart, until `tenure
 
 With --host, drains the instances that are registered there now. If a service's policy refuses one,
 the others are still drained, and the exit code is 1. With --keep, the host itself stays drained,
-even while it has no instances. That needs the role root, unless a service is named.
+even while it has no instances. Unless a service is named, that needs the role tenure:operator and the
+permission to write all services.
 
 Examples:
   tenure drain web web-7 --deadline 2m --reason 'new kernel'

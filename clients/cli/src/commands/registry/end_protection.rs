@@ -10,7 +10,8 @@ use crate::output::{escape, print_line};
 const EXAMPLES: &str = "\
 When many instances go silent at once, mass-loss protection keeps them in rotation until one is
 alive, or enough for the service's --max-loss-percent. This marks them as lost now. An instance
-returns with its next heartbeat. With authentication, it needs the role root.
+returns with its next heartbeat. With authentication, it needs the role tenure:operator and the
+permission to write the service.
 
 Examples:
   tenure why web

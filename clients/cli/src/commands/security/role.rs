@@ -132,7 +132,8 @@ pub fn new_permission(perm_type: Type, key: Vec<u8>, range_end: Vec<u8>) -> KeyP
 
 /// Parses `ROLE` or `ROLE:PERMISSION:PREFIX`.
 pub fn parse_role_argument(text: &str) -> Result<(String, Option<KeyPermission>), Failure> {
-    let Some((role, rest)) = text.split_once(':') else { return Ok((text.to_owned(), None)) };
+    let parts = text.split_once(':').filter(|_| !tenure_state::auth::BUILT_IN_ROLES.contains(&text));
+    let Some((role, rest)) = parts else { return Ok((text.to_owned(), None)) };
 
     let ignore_case = true;
     let parsed = rest
@@ -260,6 +261,7 @@ mod tests {
     #[test]
     fn role_argument_parses_optional_permission() {
         assert_eq!(parse_role_argument("app").unwrap(), ("app".to_owned(), None));
+        assert_eq!(parse_role_argument("tenure:backup").unwrap(), ("tenure:backup".to_owned(), None));
         let (role, allowed) = parse_role_argument("app:readwrite:/app/").unwrap();
         assert_eq!(
             (role.as_str(), permission_row(&allowed.unwrap())),

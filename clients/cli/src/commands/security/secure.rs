@@ -263,18 +263,21 @@ impl Secure {
     ) -> Result<(), Failure> {
         let path = self.out.join(&host.name).join(CONFIG_FILE);
         let peer_url = host.peer_url(&host.address);
+        let file = path.display().to_string();
+        let unusable = |error: String| Failure::failed(format!("{file}: {error}"));
 
         match (files::read(&path)?, bundle) {
             (None, None) => pending.add(path, generated),
-            (None, Some(bundle)) => pending.add(path, &bundle.update_config(host, generated, true)),
+            (None, Some(bundle)) => {
+                pending.add(path, &bundle.update_config(host, generated, true).map_err(unusable)?)
+            }
             (Some(existing), None) if existing.contains(&peer_url) => {}
             (Some(existing), Some(bundle)) if existing.contains(&peer_url) => {
-                pending.add(path, &bundle.update_config(host, &existing, false));
+                pending.add(path, &bundle.update_config(host, &existing, false).map_err(unusable)?);
             }
             (Some(_), _) => {
                 return Err(Failure::failed(format!(
-                    "{} was generated for a peer URL other than {peer_url}; edit it, or remove it to regenerate it",
-                    path.display()
+                    "{file} was generated for a peer URL other than {peer_url}; edit it, or remove it to regenerate it"
                 )));
             }
         }

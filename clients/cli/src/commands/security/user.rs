@@ -20,7 +20,8 @@ If no password is given, a random one is generated and printed once.
 Examples:
   tenure user add app --role app:readwrite:/app/
   tenure user add deploy --ask
-  tenure user add db1.example --no-password --role patroni";
+  tenure user add db1.example --no-password --role patroni
+  tenure user add oncall --role tenure:operator";
 
 #[derive(Subcommand)]
 pub enum User {

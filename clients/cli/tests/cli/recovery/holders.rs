@@ -7,18 +7,18 @@ use tenure_harness::http::Request;
 
 use super::*;
 
-fn ok(server: &Server, line: &str) -> String {
+pub fn ok(server: &Server, line: &str) -> String {
     let endpoint = server.endpoint();
     run_ok(&line.split(' ').chain(["--endpoints", &endpoint]).collect::<Vec<_>>()).trim().to_owned()
 }
 
-fn open_session(server: &Server, ttl_s: u32) -> Value {
+pub fn open_session(server: &Server, ttl_s: u32) -> Value {
     let request = json!({"ttl": ttl_s, "labels": {"host": "app-1"}});
     call(server, "/v1/sessions/open", &request.to_string())["session"]["id"].take()
 }
 
 /// Opens a session that holds the lock `name`, and returns its id in hexadecimal.
-fn hold(server: &Server, name: &str, ttl_s: u32) -> String {
+pub fn hold(server: &Server, name: &str, ttl_s: u32) -> String {
     let session = open_session(server, ttl_s);
     let request = json!({"locks": [{"name": name}], "session_id": session, "owner_id": "a"});
     let response = call(server, "/v1/locks/acquire", &request.to_string());
@@ -26,7 +26,7 @@ fn hold(server: &Server, name: &str, ttl_s: u32) -> String {
     format!("{:x}", session.as_str().unwrap().parse::<i64>().unwrap())
 }
 
-fn v2(server: &Server, method: &str, path: &str) -> Value {
+pub fn v2(server: &Server, method: &str, path: &str) -> Value {
     let path = format!("/v2/keys{path}");
     let response =
         Request { method, host: "localhost", ..Request::get(&path) }.send(server.launch.client_port);
@@ -55,6 +55,7 @@ fn recovery_waits_a_minute_or_for_the_longest_holder() {
     server.kill();
     server.launch.extra_flags = vec![FORCE.to_owned()];
     assert_default_wait(&mut server, 7_200);
+    assert!(server.latest_log().contains("have stopped; it takes that long because of"));
     assert!(server.latest_log().contains("--recovery-wait=100s"));
     server.launch.extra_flags.clear();
 
@@ -76,7 +77,7 @@ fn recovery_ends_the_leases_of_holders_and_keeps_all_others() {
     ok(&server, &format!("put leader a --lease {short}"));
     ok(&server, &format!("put event a --lease {long}"));
     let [short_session, long_session] =
-        [("short", 120), ("long", 3_600)].map(|(name, ttl_s)| hold(&server, name, ttl_s));
+        [("short", 60), ("long", 3_600)].map(|(name, ttl_s)| hold(&server, name, ttl_s));
 
     v2(&server, "PUT", "/leader?value=a&ttl=120");
     v2(&server, "PUT", "/members?dir=true&ttl=60");

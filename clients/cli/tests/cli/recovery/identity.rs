@@ -333,3 +333,39 @@ fn init_enables_authentication_before_the_first_client() {
     let users = run_ok(&["user", "ls", "--user=root:password-of-root", "--endpoints", &server.endpoint()]);
     assert!(users.contains("backup"), "{users}");
 }
+
+#[test]
+fn restore_where_a_member_has_moved_stops_its_cluster_unless_it_is_a_rehearsal() {
+    let mut members = Cluster::start(2).members;
+    let backup = save(&members[0]);
+    let mut moved = unstarted();
+    let update = ["member", "update", "m0", "--peer-urls", &moved.launch.peer_url()];
+    run_ok(&[&update[..], &["--endpoints", &members[1].endpoint()]].concat());
+    members.iter_mut().for_each(Server::kill);
+
+    restore_in_place(&moved, &backup, &["--rehearsal"]);
+    moved.restart();
+    members[1].spawn();
+    expect_findings(&moved.endpoint(), &[], &["foreign-cluster"]);
+    assert!(members[1].is_running());
+
+    moved.kill();
+    restore_in_place(&moved, &backup, &[]);
+    moved.restart();
+    assert_eq!(members[1].wait_for_exit(), Some(1));
+    assert!(members[1].latest_log().contains(REPLACED));
+}
+
+#[test]
+fn undeclared_copy_does_not_stop_the_cluster_that_takes_over_its_host() {
+    let production = Cluster::start(2).members;
+    let copy = restored(&save(&production[0]), &[]);
+    let flags = ["--peer-urls", &copy.launch.peer_url(), "--endpoints", &production[0].endpoint()];
+
+    let (_, error) = run_err(&[&["member", "update", "m1"], &flags[..]].concat());
+    assert!(error.contains("would stop this cluster's members"), "{error}");
+
+    run_ok(&[&["member", "add", "third"], &flags[..]].concat());
+    expect_findings(&copy.endpoint(), &[], &["foreign-cluster"]);
+    production.iter().for_each(|member| _ = token(member));
+}

@@ -643,8 +643,9 @@ const (
 	DeposeResponse_UNSPECIFIED DeposeResponse_Outcome = 0
 	// Also if an earlier call did it.
 	DeposeResponse_DEPOSED DeposeResponse_Outcome = 1
-	// The term had already ended in another way.
-	DeposeResponse_NOT_CURRENT DeposeResponse_Outcome = 2
+	// The term had already ended in another way, or there was no lock delay to skip.
+	DeposeResponse_NOT_CURRENT   DeposeResponse_Outcome = 2
+	DeposeResponse_DELAY_SKIPPED DeposeResponse_Outcome = 3
 )
 
 // Enum value maps for DeposeResponse_Outcome.
@@ -653,11 +654,13 @@ var (
 		0: "UNSPECIFIED",
 		1: "DEPOSED",
 		2: "NOT_CURRENT",
+		3: "DELAY_SKIPPED",
 	}
 	DeposeResponse_Outcome_value = map[string]int32{
-		"UNSPECIFIED": 0,
-		"DEPOSED":     1,
-		"NOT_CURRENT": 2,
+		"UNSPECIFIED":   0,
+		"DEPOSED":       1,
+		"NOT_CURRENT":   2,
+		"DELAY_SKIPPED": 3,
 	}
 )
 
@@ -1028,8 +1031,10 @@ type ElectionTerm struct {
 	Stopping bool `protobuf:"varint,16,opt,name=stopping,proto3" json:"stopping,omitempty"`
 	// When the cluster learnt of that; 0 if unknown.
 	StoppingUnixMs int64 `protobuf:"varint,17,opt,name=stopping_unix_ms,json=stoppingUnixMs,proto3" json:"stopping_unix_ms,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The revision at which the election last returned after a week without a leader; 0 if it never did.
+	ReturnedRevision int64 `protobuf:"varint,18,opt,name=returned_revision,json=returnedRevision,proto3" json:"returned_revision,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *ElectionTerm) Reset() {
@@ -1177,6 +1182,13 @@ func (x *ElectionTerm) GetStopping() bool {
 func (x *ElectionTerm) GetStoppingUnixMs() int64 {
 	if x != nil {
 		return x.StoppingUnixMs
+	}
+	return 0
+}
+
+func (x *ElectionTerm) GetReturnedRevision() int64 {
+	if x != nil {
+		return x.ReturnedRevision
 	}
 	return 0
 }
@@ -4392,7 +4404,7 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\vended_epoch\x18\x01 \x01(\x03R\n" +
 	"endedEpoch\x12\x1d\n" +
 	"\n" +
-	"cluster_id\x18\x02 \x01(\x04R\tclusterId\"\xd4\x05\n" +
+	"cluster_id\x18\x02 \x01(\x04R\tclusterId\"\x81\x06\n" +
 	"\fElectionTerm\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x03R\x05epoch\x12\x14\n" +
 	"\x05token\x18\x02 \x01(\x03R\x05token\x12:\n" +
@@ -4413,7 +4425,8 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\vfinal_ranks\x18\x0f \x03(\v2\".tenure.client.tenure.v1.FinalRankR\n" +
 	"finalRanks\x12\x1a\n" +
 	"\bstopping\x18\x10 \x01(\bR\bstopping\x12(\n" +
-	"\x10stopping_unix_ms\x18\x11 \x01(\x03R\x0estoppingUnixMs\"_\n" +
+	"\x10stopping_unix_ms\x18\x11 \x01(\x03R\x0estoppingUnixMs\x12+\n" +
+	"\x11returned_revision\x18\x12 \x01(\x03R\x10returnedRevision\"_\n" +
 	"\x03End\x12\v\n" +
 	"\aRUNNING\x10\x00\x12\f\n" +
 	"\bRESIGNED\x10\x01\x12\x0f\n" +
@@ -4714,17 +4727,18 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\x05token\x18\x02 \x01(\x03R\x05token\x12\x12\n" +
 	"\x04note\x18\x03 \x01(\tR\x04note\x12\x1d\n" +
 	"\n" +
-	"skip_delay\x18\x04 \x01(\bR\tskipDelay\"\xb2\x02\n" +
+	"skip_delay\x18\x04 \x01(\bR\tskipDelay\"\xc5\x02\n" +
 	"\x0eDeposeResponse\x12B\n" +
 	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\x12I\n" +
 	"\aoutcome\x18\x02 \x01(\x0e2/.tenure.client.tenure.v1.DeposeResponse.OutcomeR\aoutcome\x129\n" +
 	"\x04next\x18\x03 \x01(\v2%.tenure.client.tenure.v1.ElectionTermR\x04next\x12\x1c\n" +
 	"\n" +
-	"max_wait_s\x18\x04 \x01(\x03R\bmaxWaitS\"8\n" +
+	"max_wait_s\x18\x04 \x01(\x03R\bmaxWaitS\"K\n" +
 	"\aOutcome\x12\x0f\n" +
 	"\vUNSPECIFIED\x10\x00\x12\v\n" +
 	"\aDEPOSED\x10\x01\x12\x0f\n" +
-	"\vNOT_CURRENT\x10\x02\"\x8e\x06\n" +
+	"\vNOT_CURRENT\x10\x02\x12\x11\n" +
+	"\rDELAY_SKIPPED\x10\x03\"\x8e\x06\n" +
 	"\x0eElectionPolicy\x12\x19\n" +
 	"\bsettle_s\x18\x01 \x01(\x03R\asettleS\x12 \n" +
 	"\flock_delay_s\x18\x02 \x01(\x03R\n" +

@@ -2533,7 +2533,7 @@ func (x *BreakLockRequest) GetOwnerId() string {
 type BreakLockResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Header *etcd.ResponseHeader   `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
-	// False if there was no such grant.
+	// False if there was no such grant, or no lock delay to skip.
 	Broken bool `protobuf:"varint,2,opt,name=broken,proto3" json:"broken,omitempty"`
 	// Maximum time in seconds that successors wait for the holder to stop, before any lock delay.
 	// 0: they do not wait.

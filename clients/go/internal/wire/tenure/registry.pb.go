@@ -1789,7 +1789,7 @@ type SetHostDrainRequest struct {
 	// Matches an instance's label `host`, its `machine`, its first endpoint's host and, without that
 	// label, an id of the form HOST:PORT.
 	Host string `protobuf:"bytes,1,opt,name=host,proto3" json:"host,omitempty"`
-	// Empty: all services, which needs the role `root`.
+	// Empty: all services, which needs the role `tenure:operator` and the permission to write them all.
 	Service string `protobuf:"bytes,2,opt,name=service,proto3" json:"service,omitempty"`
 	// At most 1,024 bytes.
 	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
@@ -3577,7 +3577,7 @@ type SetServicePolicyRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Service string                 `protobuf:"bytes,1,opt,name=service,proto3" json:"service,omitempty"`
 	Policy  *ServicePolicy         `protobuf:"bytes,2,opt,name=policy,proto3" json:"policy,omitempty"`
-	// Apply only if `policy_revision` is this; 0: always.
+	// Apply only if `policy_revision` is this; 0: always; -1: only if the service does not exist.
 	IfRevision    int64 `protobuf:"varint,3,opt,name=if_revision,json=ifRevision,proto3" json:"if_revision,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -4,7 +4,7 @@
 use tenure_data::bootstrap::Bootstrap;
 use tenure_data::founding::{Candidate, Data, Decision, Response, Search};
 use tenure_data::ids::{ClusterId, MemberId};
-use tenure_data::recovery::{Holders, Seed, replaces};
+use tenure_data::recovery::{Holders, Seed, replaced_by_restore, replaces};
 use tenure_data::returning::Returning;
 use tenure_data::urls::Address;
 use tenure_proto::internal::{
@@ -15,7 +15,7 @@ use tenure_state::raise::Skip;
 
 use crate::world::address;
 
-const HOSTS: usize = 12;
+const HOSTS: usize = 13;
 /// Number of steps after which the hosts have nothing left to do.
 const SETTLING_STEPS: usize = 800;
 
@@ -29,6 +29,9 @@ pub enum Rule {
     StopPredecessor,
     RequireConsent,
     ExplicitFounding,
+    PresumeSuccession,
+    RequireAddress,
+    RefuseHostOfCopy,
 }
 
 #[derive(Clone, Default)]
@@ -62,6 +65,8 @@ pub struct Host {
     pub list: Vec<usize>,
     /// Hosts reach each other only on the same side of the partition.
     pub is_cut_off: bool,
+    /// The host that receives the calls for this one, as after an outdated lookup.
+    pub mistaken_for: Option<usize>,
     pub has_seen_foreign_call: bool,
     pub has_founded_empty: bool,
     /// A seed has counted this host towards its majority.
@@ -76,6 +81,12 @@ pub struct Cluster {
     id: u64,
     pub members: Vec<StoredMember>,
     timeline: Option<Timeline>,
+}
+
+/// What a backup says about its cluster.
+pub struct Backup {
+    cluster: u64,
+    members: Vec<StoredMember>,
 }
 
 pub struct Site {
@@ -132,22 +143,29 @@ impl Site {
         matches!((process, directory), (Process::Running, Directory::Member { cluster, .. }) if *cluster == wanted)
     }
 
-    /// Writes a seed: a backup of the cluster `source`, or without one the result of `tenure init`.
-    pub fn write_seed(&mut self, host: usize, source: Option<usize>, has_consent: bool) {
+    pub fn save_backup(&self, cluster: usize) -> Backup {
+        Backup { cluster: self.clusters[cluster].id, members: self.clusters[cluster].members.clone() }
+    }
+
+    /// Writes a seed: the restore of a backup, or without one the result of `tenure init`.
+    pub fn write_seed(&mut self, host: usize, source: Option<&Backup>, is_rehearsal: bool) {
         let data = Data::Restored {
             fingerprint: 1,
             source: String::new(),
             assigned: None,
             is_initial: source.is_none(),
         };
-        let former = source.iter().flat_map(|source| self.members(*source)).map(address).collect();
+        let former: Vec<_> =
+            source.iter().flat_map(|source| &source.members).map(host_of).map(address).collect();
 
-        let stops = (has_consent || !self.has(Rule::RequireConsent)) && self.has(Rule::StopPredecessor);
-        let replaced = source.filter(|_| stops).map(|source| {
-            let Cluster { id, members, .. } = &self.clusters[source];
+        let stops = !(is_rehearsal && self.has(Rule::RequireConsent)) && self.has(Rule::StopPredecessor);
+        let lineage = source.filter(|_| stops).map(|Backup { cluster, members }| {
             let members = members.iter().map(|member| member.id).collect();
-            vec![ReplacedCluster { cluster: *id, members, has_other_members: true }]
+            ReplacedCluster { cluster: *cluster, members, has_other_members: true, is_presumed: false }
         });
+        let members = self.empty_candidate(host).members;
+        let mut replaced = replaced_by_restore(Vec::new(), Vec::from_iter(lineage), &former, &members);
+        replaced.retain(|replaced| !replaced.is_presumed || self.has(Rule::PresumeSuccession));
 
         self.hosts[host].directory = Directory::Seed(Box::new(Seed {
             candidate: Candidate { data, former, ..self.empty_candidate(host) },
@@ -159,7 +177,7 @@ impl Site {
             member: None,
             predecessors: Vec::new(),
             source_cluster: 0,
-            replaced: replaced.unwrap_or_default(),
+            replaced,
             holders: Holders::default(),
         }));
     }
@@ -255,6 +273,7 @@ impl Site {
 
     /// Delivers a query, with the invitation of `inviter` unless that is empty.
     fn describe(&mut self, from: usize, to: usize, inviter: &[String]) -> Option<ClusterDescription> {
+        let to = self.hosts[to].mistaken_for.unwrap_or(to);
         if self.hosts[from].is_cut_off != self.hosts[to].is_cut_off {
             return None;
         }
@@ -361,6 +380,26 @@ impl Site {
         });
     }
 
+    /// Changes the address of the member at `old`, unless a cluster at `new` would then stop its own.
+    pub fn update_member(&mut self, cluster: usize, old: usize, new: usize) {
+        let index = self.members(cluster).iter().position(|host| *host == old).unwrap();
+        let target = self.clusters[cluster].members[index].id;
+        let description = self.describe(old, new, &[]).filter(|_| self.has(Rule::RefuseHostOfCopy));
+        if !description.is_some_and(|description| self.is_replaced(cluster, target, new, &description)) {
+            self.clusters[cluster].members[index].peer_urls = address(new).to_strings();
+        }
+    }
+
+    /// Returns whether `cluster` must stop, if its call for `target` at the host `to` gets this response.
+    fn is_replaced(&self, cluster: usize, target: u64, to: usize, response: &ClusterDescription) -> bool {
+        let receiver = self.hosts[to].mistaken_for.filter(|_| !self.has(Rule::RequireAddress));
+        let called = address(receiver.unwrap_or(to));
+        let caller = ClusterId(self.clusters[cluster].id);
+        response.timeline.as_ref().is_some_and(|timeline| {
+            replaces(timeline, MemberId(response.member), caller, MemberId(target), Some(&called))
+        })
+    }
+
     fn enter(&mut self, host: usize, id: u64) {
         let cluster = self.clusters.iter().position(|cluster| cluster.id == id).unwrap();
         let member =
@@ -376,21 +415,17 @@ impl Site {
         let Directory::Member { cluster, .. } = self.hosts[host].directory else { return };
         let index = self.draw(self.clusters[cluster].members.len());
         let target = self.clusters[cluster].members[index].clone();
-        let caller = ClusterId(self.clusters[cluster].id);
         let to = host_of(&target);
-        if self.runs_in(to, cluster) {
+        if self.runs_in(self.hosts[to].mistaken_for.unwrap_or(to), cluster) {
             return;
         }
 
         let inviter = if target.name.is_empty() { address(host).to_strings() } else { Vec::new() };
-        let Some(ClusterDescription { member, timeline: Some(timeline), .. }) =
-            self.describe(host, to, &inviter)
-        else {
-            return;
-        };
+        let response = self.describe(host, to, &inviter).filter(|response| response.timeline.is_some());
+        let Some(response) = response else { return };
 
         self.hosts[to].has_seen_foreign_call = true;
-        if replaces(&timeline, MemberId(member), caller, MemberId(target.id)) {
+        if self.is_replaced(cluster, target.id, to, &response) {
             self.mark(host);
         }
     }

@@ -16,7 +16,7 @@ use crate::api::caller::{self, base64};
 const AREAS: [&str; 6] =
     ["", "once/", "/_tenure/lock/", "/_tenure/election/", "/_tenure/registry/", "/_tenure/v2/keys/"];
 
-/// The callers, in order of their access to the objects, whose names all start with `b`.
+/// The callers, mostly in order of their access to the objects, whose names all start with `b`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Caller {
     /// Has a token that the cluster did not issue.
@@ -31,13 +31,42 @@ pub enum Caller {
     Writer,
     /// May read and write, and has opened the sessions that hold the objects.
     Owner,
+    /// A neighbour with the role for backups.
+    Saver,
+    /// A reader with the operator's role.
+    Onlooker,
+    /// A writer with the operator's role, who may also write all services.
+    Operator,
     Root,
 }
 
 use Caller::*;
 
 impl Caller {
-    pub const ALL: [Caller; 8] = [Forged, Stale, Anonymous, Neighbour, Reader, Writer, Owner, Root];
+    pub const ALL: [Caller; 11] =
+        [Forged, Stale, Anonymous, Neighbour, Reader, Writer, Owner, Saver, Onlooker, Operator, Root];
+
+    /// Returns whether this caller may do all that `other` may.
+    pub fn covers(self, other: Caller) -> bool {
+        self == other || self.without_built_in_role() >= other
+    }
+
+    fn without_built_in_role(self) -> Caller {
+        match self {
+            Saver => Neighbour,
+            Onlooker => Reader,
+            Operator => Writer,
+            other => other,
+        }
+    }
+
+    pub fn built_in_role(self) -> Option<&'static str> {
+        match self {
+            Saver => Some("tenure:backup"),
+            Onlooker | Operator => Some("tenure:operator"),
+            _ => None,
+        }
+    }
 
     /// Returns the name, which is also that of the user's role and its password.
     pub fn name(self) -> String {
@@ -54,7 +83,7 @@ impl Caller {
     }
 
     fn permissions(self) -> &'static [[&'static str; 3]] {
-        match self {
+        match self.without_built_in_role() {
             Neighbour => &[["READWRITE", "a", "b"], ["READWRITE", "c", "d"]],
             Reader => &[["READ", "b", "c"]],
             Writer | Owner => &[["READWRITE", "b", "c"]],
@@ -95,12 +124,15 @@ impl Fixture {
     }
 
     async fn create_users(&mut self) {
-        let users = [Stale, Neighbour, Reader, Writer, Owner, Root];
+        let users = [Stale, Neighbour, Reader, Writer, Owner, Saver, Onlooker, Operator, Root];
         for user in users {
             let name = user.name();
             self.call(Anonymous, "Auth.UserAdd", json!({"name": name, "password": name})).await;
             self.call(Anonymous, "Auth.RoleAdd", json!({"name": name})).await;
             self.call(Anonymous, "Auth.UserGrantRole", json!({"user": name, "role": name})).await;
+            if let Some(role) = user.built_in_role() {
+                self.call(Anonymous, "Auth.UserGrantRole", json!({"user": name, "role": role})).await;
+            }
 
             for [kind, start, end] in user.permissions() {
                 for area in AREAS {
@@ -111,6 +143,9 @@ impl Fixture {
                 }
             }
         }
+        let [key, range_end] = ["/_tenure/registry/", "/_tenure/registry0"].map(base64);
+        let perm = json!({"permType": "WRITE", "key": key, "range_end": range_end});
+        self.call(Anonymous, "Auth.RoleGrantPermission", json!({"name": "operator", "perm": perm})).await;
         self.call(Anonymous, "Auth.UserGrantRole", json!({"user": "stale", "role": "root"})).await;
         self.call(Anonymous, "Auth.AuthEnable", json!({})).await;
 

@@ -80,7 +80,7 @@ async fn routes_refuse_callers_without_permission() {
 
     let before = fixture.state().await;
     for &(least, request, _) in ROUTES {
-        for caller in Caller::ALL.into_iter().filter(|caller| *caller < least) {
+        for caller in Caller::ALL.into_iter().filter(|caller| !caller.covers(least)) {
             assert_refused(request, caller, &send(request, &token(caller)));
             if caller > Anonymous {
                 assert_refused(request, caller, &send(request, &password(caller)));

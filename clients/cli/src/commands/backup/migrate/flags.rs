@@ -77,6 +77,9 @@ pub struct Migrate {
     /// resources that check them must be reset
     #[arg(long)]
     pub(super) no_raise: bool,
+    /// Copy even if the source requires authentication or a client certificate, and the target does not
+    #[arg(long)]
+    pub(super) allow_unprotected: bool,
     /// Do not copy v2 keys, and succeed without them
     #[arg(long)]
     pub(super) skip_v2: bool,

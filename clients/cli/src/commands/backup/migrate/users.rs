@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 
 use tenure_client::proto::etcdserverpb::AuthStatusRequest;
 use tenure_client::{Client, Error, Users};
+use tenure_state::auth::BUILT_IN_ROLES;
 use tonic::Code;
 
 use super::accounts::{self, Accounts, Entry, ROOT, lossy_string};
@@ -62,10 +63,18 @@ impl UserCopy {
         self.copied.auth_enabled || self.target_has_auth
     }
 
-    /// Fails if a user or role of the source has further rights at the target, and the operator has
-    /// not decided what happens to them.
+    /// Fails if a role of the source has a reserved name. Also fails if a user or role has further rights
+    /// at the target, and the operator has not decided what happens to them.
     pub async fn check_target(&self) -> Result<(), CopyError> {
         let source = self.read_source().await?.entries();
+        if let Some(role) =
+            BUILT_IN_ROLES.into_iter().find(|role| source.contains(&Entry::Role((*role).to_owned())))
+        {
+            return Err(CopyError::Failed(Failure::failed(format!(
+                "the source has a role {role}, which is the name of a built-in role; nothing was written. Rename it \
+                 at the source"
+            ))));
+        }
         if self.existing != Existing::Refuse || source.is_empty() {
             return Ok(());
         }
@@ -178,11 +187,13 @@ impl UserCopy {
             let kept: Vec<String> = self.kept.iter().map(Entry::to_string).collect();
             warn(&format!("kept entries that exist only at the target: {}", kept.join(", ")));
         }
-        if self.copied.auth_enabled && !self.target_has_auth {
-            let condition = if names.is_empty() { "" } else { "set the passwords, then " };
-            warn(&format!(
-                "authentication is enabled on the source but not on the target; {condition}run `tenure auth enable`"
-            ));
+        for user in &self.copied.users {
+            for role in user.roles.iter().filter(|role| BUILT_IN_ROLES.contains(&role.as_str())) {
+                let name = lossy_string(&user.name);
+                warn(&format!(
+                    "built-in roles are not copied; run `tenure user grant {name} {role}` at the target"
+                ));
+            }
         }
         names
     }

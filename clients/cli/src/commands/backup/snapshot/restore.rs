@@ -27,8 +27,8 @@ The result is a new cluster with new IDs. It serves once former holders have had
 at least 60 s. Their leases end, with their keys; alarms are not restored. To repair one member of a
 running cluster, use `tenure member replace` instead.
 
-At a former member's peer URL, the new cluster replaces that of the backup, whose members stop when
-they reach it.
+The new cluster replaces that of the backup, whose members stop when they reach it at the peer URL of
+one of them. For a copy beside a running cluster, pass --rehearsal.
 
 As with etcd, you can also restore the same file on every member, with the same --initial-cluster.
 
@@ -219,8 +219,8 @@ fn print_summary(
             former.collect::<Vec<_>>().join(", ")
         ));
     }
-    if let Some(warning) = &restored.holders.warning {
-        warn(warning);
+    for warning in restored.holders.warnings() {
+        warn(&warning);
     }
 
     let mut flags = format!("--data-dir {}", plan.data_dir.display());

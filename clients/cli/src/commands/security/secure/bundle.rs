@@ -7,7 +7,7 @@ use std::path::{self, Path};
 use super::files::{self, KeyFiles, PendingFiles, ROOT, is_bundle};
 use super::flags::Secure;
 use super::host::Host;
-use super::lines::{quote_yaml, set_line, set_variable, variable};
+use super::lines::{quote_yaml, set_setting, set_variable, settings, variable};
 use super::{backups, earlier, prometheus};
 use crate::failure::Failure;
 use crate::output::{print_line, warn};
@@ -59,19 +59,19 @@ impl Bundle<'_> {
 
     /// Returns a host's `tenured.yml` with the current members. One that is new to the bundle also
     /// gets a metrics URL, and never founds a cluster.
-    pub fn update_config(&self, host: &Host, config: &str, is_generated: bool) -> String {
-        let mut config = set_line(config, "initial-cluster:", &format!(" {}", self.flags.initial_cluster()));
+    pub fn update_config(&self, host: &Host, config: &str, is_generated: bool) -> Result<String, String> {
+        let mut config = set_setting(config, "initial-cluster", &self.flags.initial_cluster())?;
         if is_generated || self.is_new {
-            config = set_line(&config, "initial-cluster-state:", " wait");
-            if !config.contains("listen-metrics-urls:") {
+            config = set_setting(&config, "initial-cluster-state", "wait")?;
+            if settings(&config)?.iter().all(|pair| pair.key != "listen-metrics-urls") {
                 let url = format!("http://{}", host.metrics_address(host.wildcard()));
-                config += &format!("listen-metrics-urls: {}\n", quote_yaml(&url));
+                config = set_setting(&config, "listen-metrics-urls", &quote_yaml(&url))?;
             }
         }
         if self.flags.bundle.metrics_protected_names || (is_generated && self.has_protected_names) {
-            config = set_line(&config, "metrics-protected-names:", " true");
+            config = set_setting(&config, "metrics-protected-names", "true")?;
         }
-        config
+        Ok(config)
     }
 
     /// Adds the files of all hosts and of the administrator. `backup` belongs to [`BACKUP_USER`].
@@ -153,7 +153,7 @@ impl Bundle<'_> {
         if self.is_new && !founds {
             print_line(&format!(
                 "If the cluster runs already, add the user for backups:\n  \
-                 tenure user add {BACKUP_USER} --no-password --role root\n"
+                 tenure user add {BACKUP_USER} --no-password --role tenure:backup\n"
             ))?;
         }
 

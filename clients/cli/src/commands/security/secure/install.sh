@@ -18,7 +18,7 @@ die() {
 
 # Prints a top-level setting of a configuration file: setting NAME [FILE].
 setting() {
-  sed -n "s/^$1: *//p" "${2:-tenured.yml}" | sed -e 's/  *#.*//' -e "s/^[\"']//" -e "s/[\"']* *\$//"
+  sed -n "s/^ *[\"']\{0,1\}$1[\"']\{0,1\} *: *//p" "${2:-tenured.yml}" | sed -e 's/  *#.*//' -e "s/^[\"']//" -e "s/[\"']* *\$//"
 }
 
 as_tenure() {
@@ -202,7 +202,7 @@ copy_files
 # The server reloads certificates by itself.
 if [ "$former_state" != running ] || settings_changed; then systemctl stop tenured.service; fi
 if $init; then
-  as_tenure tenure init --data-dir "$data_dir" ${wal_dir:+--wal-dir "$wal_dir"} --auth --admin backup > /dev/null
+  as_tenure tenure init --data-dir "$data_dir" ${wal_dir:+--wal-dir "$wal_dir"} --auth --backup-user backup > /dev/null
 fi
 systemctl enable --quiet tenured.service tenure-backup.timer
 systemctl start --no-block tenured.service tenure-backup.timer

@@ -1,0 +1,7 @@
+//! The feature levels at which the recipes write keys that earlier members would not maintain.
+
+/// Minimum level at which a service that has gone is remembered, so that it keeps its DNS name.
+pub const FORMER_SERVICES: u32 = 11;
+
+/// Minimum level at which the names that are granted under a long TTL are remembered for a recovery.
+pub const LONG_TTLS: u32 = 11;
