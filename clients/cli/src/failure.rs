@@ -62,7 +62,7 @@ const REMEDIES: [(&str, &str); 10] = [
     (
         EtcdError::PermissionDenied.text(),
         "`tenure whoami` shows this user's permissions, and root adds one with `tenure grant USER KIND NAME`; \
-         a lease or session may also belong to another user",
+         the call may also need the role root, tenure:operator or tenure:backup, or a lease or session may belong to another user",
     ),
     (EtcdError::UserEmpty.text(), "authentication is enabled: pass --user, or --cert and --key"),
     (EtcdError::RootUserMissing.text(), "create it with `tenure user add root --role root`"),

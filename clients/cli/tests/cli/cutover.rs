@@ -178,6 +178,29 @@ fn protected_data_is_copied_only_into_a_protected_cluster() {
     assert_eq!(target.ok("get secret --user root:of-root").trim(), "made-up");
 }
 
+#[test]
+fn prefix_is_copied_by_a_user_who_may_read_only_that() {
+    let source = Single::start(&["--bcrypt-cost=4"]);
+    let target = Single::start(&[]);
+    for line in [
+        "put app/a 1",
+        "user add app:of-app --role app:read:app/",
+        "user add root:of-root --role root",
+        "auth enable",
+    ] {
+        source.ok(line);
+    }
+
+    let migrate = format!(
+        "migrate --from {} --from-user app:of-app --allow-unprotected --until-caught-up --quiet-period 1s",
+        source.address()
+    );
+    let (_, refusal) = target.err(&format!("{migrate} --prefix other/"));
+    assert!(refusal.contains("the source's user may not read"), "{refusal}");
+    target.ok(&format!("{migrate} --prefix app/"));
+    assert_eq!(target.ok("get app/a").trim(), "1");
+}
+
 #[tokio::test]
 async fn keys_of_a_lease_that_ends_only_at_the_target_are_copied_again() {
     let source = Single::start(&[]);

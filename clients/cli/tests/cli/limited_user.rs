@@ -173,3 +173,19 @@ fn empty_prefix_grants_and_revokes_all_keys() {
     member.ok("role revoke reader '' --prefix");
     assert!(!member.ok("role show reader").contains("all"));
 }
+
+#[test]
+fn operator_deposes_with_the_permission_for_the_election_alone() {
+    let member = Member::start();
+    run_ok(&member.arguments(ROOT, "auth enable"));
+    let (_leader, output) =
+        member.spawn("elect", "elect db --", &["sh", "-c", "echo token $TENURE_TOKEN.; exec sleep 600"]);
+    until("the token", || fs::read_to_string(&output).unwrap().contains(".\n"));
+    let text = fs::read_to_string(&output).unwrap();
+    let token = text.lines().find_map(|line| line.strip_prefix("token ")?.strip_suffix('.')).unwrap();
+
+    let line = format!("break db --token {token}");
+    assert!(run_err(&member.arguments(APP, &line)).1.contains("tenure:operator"));
+    run_ok(&member.arguments(ROOT, "user grant app tenure:operator"));
+    assert_eq!(run_ok(&member.arguments(APP, &line)), "deposed\n");
+}

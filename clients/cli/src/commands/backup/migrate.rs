@@ -81,7 +81,7 @@ impl Migrate {
         let leases = Leases::new(source.clone(), target.clone(), replaced_range);
         let migration = Migration { source, target, leases, range, keep_others: self.keep_others };
 
-        interruptible(&mut signals, migration.source.check_access()).await?;
+        interruptible(&mut signals, migration.source.check_access(&migration.range)).await?;
         interruptible(&mut signals, protection::check(&self, &migration.source, &migration.target)).await?;
         let mut v2_keys = interruptible(&mut signals, V2Keys::plan(&self, &migration, &source_login)).await?;
         let mut target_is_empty = interruptible(&mut signals, self.check_target(&migration)).await?;
@@ -162,7 +162,7 @@ impl Migrate {
         }
 
         // An interrupted run leaves a subset of the source's keys, which is safe to complete.
-        let revision = migration.source.revision().await?;
+        let revision = migration.source.revision(&migration.range).await?;
         let comparison = compare_with_retries(migration, revision).await?;
         if comparison.different + comparison.extra == 0 {
             return Ok(false);
@@ -187,7 +187,7 @@ impl Migrate {
     ) -> Result<i64, Failure> {
         let started = Instant::now();
         for _ in 0..PASSES_MAX {
-            let revision = migration.source.revision().await?;
+            let revision = migration.source.revision(&migration.range).await?;
             let copied = match migration.copy(revision, target_is_empty).await {
                 Ok(copied) => copied,
                 Err(ScanError::Compacted) => {
@@ -345,7 +345,7 @@ async fn compare_with_retries(migration: &Migration, mut revision: i64) -> Resul
     for _ in 0..PASSES_MAX {
         match migration.compare(revision).await {
             Ok(comparison) => return Ok(comparison),
-            Err(ScanError::Compacted) => revision = migration.source.revision().await?,
+            Err(ScanError::Compacted) => revision = migration.source.revision(&migration.range).await?,
             Err(ScanError::Failed(failure)) => return Err(failure),
         }
     }

@@ -133,8 +133,10 @@ impl Ls {
             listings.extend(listing.map(|listing| (kind, listing)));
         }
 
-        let denied =
-            denials.finish().map_err(|failure| Failure::failed(format!("{PREFIX_HINT}: {failure}")))?;
+        let has_names = self.kind != Some(Kind::Sessions);
+        let advise =
+            |failure| if has_names { Failure::failed(format!("{PREFIX_HINT}: {failure}")) } else { failure };
+        let denied = denials.finish().map_err(advise)?;
         if let Some(kinds) = denied {
             warn(&format!("this user may not list these {kinds}; {PREFIX_HINT}"));
         }

@@ -65,7 +65,15 @@ impl Break {
             session_id: self.session.unwrap_or_default(),
             owner_id: self.owner.clone().unwrap_or_default(),
         };
-        let response = client.admin().break_lock(request).await?;
+        let response = match client.admin().break_lock(request).await.map_err(Failure::from) {
+            Ok(response) => response,
+            // The user may have the permission only for the election of this name.
+            Err(denial) if denial.is_denied() => {
+                let state = inspect_election(&client, &self.name).await?;
+                return if state.term.is_some() { self.depose(&client, token).await } else { Err(denial) };
+            }
+            Err(failure) => return Err(failure),
+        };
 
         announce_wait(response.max_wait_s);
         if response.broken { print_line("broken") } else { self.depose(&client, token).await }

@@ -49,6 +49,7 @@ pub struct Resource {
     #[arg(value_enum)]
     kind: Kind,
     /// Name of the resource, or a prefix if it ends with /
+    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     name: String,
     /// Grant read-only access
     #[arg(long)]

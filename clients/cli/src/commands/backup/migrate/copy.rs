@@ -196,7 +196,7 @@ impl Migration {
     /// Keys that ended with their lease do not count, because leases expire after clients stop.
     pub async fn first_change_after(&self, revision: i64) -> Result<Option<String>, ScanError> {
         let Source::Live(client) = &self.source else { return Ok(None) };
-        let latest = self.source.revision().await?;
+        let latest = self.source.revision(&self.range).await?;
         if latest == revision {
             return Ok(None);
         }

@@ -47,7 +47,8 @@ impl Migration {
         let mut watch = client.watch(&self.range.start).to(&self.range.end).from(revision + 1).await?;
         let mut writer = Writer::new(self.target.clone());
         let status = StatusLine::start("following");
-        let mut cutover_revision = if until_caught_up { Some(latest_revision(client).await?) } else { None };
+        let mut cutover_revision =
+            if until_caught_up { Some(latest_revision(client, &self.range).await?) } else { None };
         let mut replicated = revision;
 
         loop {
@@ -64,7 +65,7 @@ impl Migration {
                         return Err(interrupted(signals::name(signal)));
                     }
                     warn(&format!("received {}: cutting over", signals::name(signal)));
-                    cutover_revision = Some(latest_revision(client).await?);
+                    cutover_revision = Some(latest_revision(client, &self.range).await?);
                     continue;
                 }
                 // The lost copy took its keys with it, and no watch event would restore them.
@@ -86,7 +87,7 @@ impl Migration {
                 Ok(reached_revision) => replicated = reached_revision,
                 Err(ScanError::Compacted) => {
                     // Copying again would erase what only the target still has.
-                    if latest_revision(client).await? < replicated {
+                    if latest_revision(client, &self.range).await? < replicated {
                         let text =
                             "the source has lost data, as its revision went back; the target keeps its copy";
                         return Err(Failure::failed(text));

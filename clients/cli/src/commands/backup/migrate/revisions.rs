@@ -9,6 +9,7 @@ use tonic::Code;
 
 use super::copy::Migration;
 use super::retry::with_retries;
+use super::source::latest_revision;
 use super::v2::V2Keys;
 use crate::failure::Failure;
 use crate::output::warn;
@@ -39,7 +40,7 @@ impl Revisions {
         replaces_all: bool,
         may_raise: bool,
     ) -> Result<Revisions, Failure> {
-        let revision = target_revision(migration).await?;
+        let revision = latest_revision(&migration.target, &migration.range).await?;
         if !may_raise {
             warn(&format!(
                 "left the target at revision {revision}, so fencing tokens may go backwards for clients \
@@ -59,12 +60,12 @@ impl Revisions {
             self.raise_above_source(migration, v2_keys.source_index().await?).await?;
         }
 
-        let revision = target_revision(migration).await?;
+        let revision = latest_revision(&migration.target, &migration.range).await?;
         if revision < LONG_REVISION || self.has_warned_of_length {
             return Ok(());
         }
 
-        let remedy = if migration.source.revision().await? < LONG_REVISION {
+        let remedy = if migration.source.revision(&migration.range).await? < LONG_REVISION {
             "migrate into a new, empty cluster without --revision-skip microseconds"
         } else {
             "migrate into a new, empty cluster with --no-raise, and reset the resources that check fencing tokens"
@@ -86,7 +87,7 @@ impl Revisions {
         migration: &Migration,
         v2_index: Option<i64>,
     ) -> Result<(), Failure> {
-        let source_revision = migration.source.revision().await?.max(INITIAL_REVISION);
+        let source_revision = migration.source.revision(&migration.range).await?.max(INITIAL_REVISION);
         let above = source_revision.max(v2_index.unwrap_or(0));
         // An earlier call has already raised the revision far enough.
         if above.saturating_add(1) < self.raised_to {
@@ -106,7 +107,7 @@ impl Revisions {
                 warn(&format!("raised the target to revision {} and {history}", self.raised_to));
             }
             Err(Error::Refused { code: Code::Unimplemented, text, .. }) => {
-                let revision = target_revision(migration).await?;
+                let revision = latest_revision(&migration.target, &migration.range).await?;
                 let has_warned = self.warned_at == source_revision;
                 if revision < source_revision && !has_warned {
                     self.warned_at = source_revision;
@@ -125,7 +126,7 @@ impl Revisions {
                 }
             }
             Err(Error::Refused { text, .. }) => {
-                let revision = target_revision(migration).await?;
+                let revision = latest_revision(&migration.target, &migration.range).await?;
                 if revision < above {
                     return Err(Failure::failed(format!(
                         "cannot raise the target from revision {revision} above the source's {above} ({text}), \
@@ -138,11 +139,4 @@ impl Revisions {
         }
         Ok(())
     }
-}
-
-/// Returns the target's revision. The read stays within the copied range, so that it also works for
-/// a user who is limited to that prefix.
-async fn target_revision(migration: &Migration) -> Result<i64, Error> {
-    let kv = migration.target.kv();
-    Ok(with_retries(|| kv.get(&migration.range.start).count_only().into_future()).await?.revision)
 }

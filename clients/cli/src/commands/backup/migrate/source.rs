@@ -55,12 +55,16 @@ pub enum Source {
 }
 
 impl Source {
-    /// Fails if the source needs credentials. The usual error would name the flags for the target.
-    pub async fn check_access(&self) -> Result<(), Failure> {
+    /// Fails if the source does not let its user read `range`. The usual errors would name the flags
+    /// and commands for the target.
+    pub async fn check_access(&self, range: &KeyRange) -> Result<(), Failure> {
         let Source::Live(client) = self else { return Ok(()) };
-        match latest_revision(client).await {
+        match latest_revision(client, range).await {
             Err(error) if error.etcd_error() == Some(EtcdError::UserEmpty) => Err(Failure::failed(
                 "the source requires authentication: pass --from-user NAME, or --from-cert and --from-key",
+            )),
+            Err(error) if error.etcd_error() == Some(EtcdError::PermissionDenied) => Err(Failure::failed(
+                "the source's user may not read the keys to copy; pass another --from-user, or a --prefix that it may read",
             )),
             Err(error @ (Error::Unavailable(_) | Error::Untrusted(_) | Error::Unknown(_))) => {
                 Err(error.into())
@@ -70,9 +74,9 @@ impl Source {
     }
 
     /// Returns the newest revision.
-    pub async fn revision(&self) -> Result<i64, Failure> {
+    pub async fn revision(&self, range: &KeyRange) -> Result<i64, Failure> {
         match self {
-            Source::Live(client) => Ok(latest_revision(client).await?),
+            Source::Live(client) => Ok(latest_revision(client, range).await?),
             Source::File(file) => Ok(file.revision),
         }
     }
@@ -257,7 +261,8 @@ pub fn merge_next(left: &mut Scan, right: &mut Scan) -> Option<MergedEntry> {
     }
 }
 
-/// Returns the newest revision of a running cluster.
-pub async fn latest_revision(client: &Client) -> Result<i64, Error> {
-    Ok(with_retries(|| client.kv().get("\0").count_only().into_future()).await?.revision)
+/// Returns the newest revision of a running cluster. The read stays within `range`, so that it also
+/// works for a user who is limited to that prefix.
+pub async fn latest_revision(client: &Client, range: &KeyRange) -> Result<i64, Error> {
+    Ok(with_retries(|| client.kv().get(&range.start).count_only().into_future()).await?.revision)
 }

@@ -48,7 +48,7 @@ pub async fn find(
     }
 
     let started = Instant::now();
-    let revision = migration.source.revision().await?;
+    let revision = migration.source.revision(&migration.range).await?;
     let mut leases = read_leases(migration, client, migration.leases.source_ids(), started).await?;
     let v2_ttl_s = match &mut v2 {
         Some(transfer) => transfer.start_observing().await?,

@@ -203,15 +203,15 @@ fn print_summary(
     for warning in &restored.warnings {
         warn(warning);
     }
-    warn(
-        "stop the old cluster first; to repair one member of a running cluster, use `tenure member replace`",
-    );
 
     let cluster = ClusterId(backup.head.cluster);
     if let Some(named) = plan.replaces.filter(|named| *named != cluster) {
         warn(&format!("--replaces names cluster {named}, which is not the backup's cluster {cluster}"));
     }
     if !plan.is_rehearsal {
+        warn(
+            "stop the old cluster first; to repair one member of a running cluster, use `tenure member replace`",
+        );
         let former = machine.members().iter().flat_map(|member| member.peer_urls.clone());
         warn(&format!(
             "members of cluster {cluster} stop if they return and reach the new cluster, so keep at least one of \
