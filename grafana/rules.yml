@@ -193,7 +193,7 @@ groups:
   - name: tenure-problems
     rules:
       - alert: TenureProblem
-        expr: 'max by (job, code, severity, name) (tenure_problem{job=~".*(tenure|etcd).*", code!~"certificate-expiry|election-degraded|election-unstable|election-vacant|even-voters|foreign-cluster|job-failed|job-overdue|legacy-login|low-disk-space|low-space|member-lagging|member-unreachable|member-unstable|member-unstarted|mixed-versions|old-backup|service-protected|service-unstable|slow-disk|stale-initial-cluster|stale-peer-urls|unreclaimed-space"} and on (job, instance) etcd_server_has_leader == 1) > 0 or on (job, code) max by (job, code, severity) (tenure_problems{job=~".*(tenure|etcd).*", code!~"certificate-expiry|election-degraded|election-unstable|election-vacant|even-voters|foreign-cluster|job-failed|job-overdue|legacy-login|low-disk-space|low-space|member-lagging|member-unreachable|member-unstable|member-unstarted|mixed-versions|old-backup|service-protected|service-unstable|slow-disk|stale-initial-cluster|stale-peer-urls|unreclaimed-space"} and on (job, instance) etcd_server_has_leader == 1) > 0'
+        expr: 'max by (job, code, severity, name) (tenure_problem{job=~".*(tenure|etcd).*", code!~"certificate-expiry|election-api-conflict|election-degraded|election-stopped|election-unstable|election-vacant|even-voters|foreign-cluster|job-failed|job-overdue|legacy-login|lock-api-conflict|low-disk-space|low-space|member-lagging|member-unreachable|member-unstable|member-unstarted|mixed-versions|old-backup|service-protected|service-stopped|service-unstable|slow-disk|stale-initial-cluster|stale-peer-urls|unreclaimed-space"} and on (job, instance) etcd_server_has_leader == 1) > 0 or on (job, code) max by (job, code, severity) (tenure_problems{job=~".*(tenure|etcd).*", code!~"certificate-expiry|election-api-conflict|election-degraded|election-stopped|election-unstable|election-vacant|even-voters|foreign-cluster|job-failed|job-overdue|legacy-login|lock-api-conflict|low-disk-space|low-space|member-lagging|member-unreachable|member-unstable|member-unstarted|mixed-versions|old-backup|service-protected|service-stopped|service-unstable|slow-disk|stale-initial-cluster|stale-peer-urls|unreclaimed-space"} and on (job, instance) etcd_server_has_leader == 1) > 0'
         for: 2m
         labels:
           severity: '{{ if eq $labels.severity "error" }}critical{{ else }}warning{{ end }}'
@@ -232,6 +232,22 @@ groups:
         annotations:
           summary: '{{ or $labels.name $labels.job }} has the problem {{ $labels.code }}: see `tenure doctor` for the remedy.'
           runbook_url: 'docs/troubleshooting.md#an-election-has-no-leader'
+      - alert: TenureWorkStopped
+        expr: 'max by (job, code, severity, name) (tenure_problem{job=~".*(tenure|etcd).*", code=~"election-stopped|service-stopped"} and on (job, instance) etcd_server_has_leader == 1) > 0 or on (job, code) max by (job, code, severity) (tenure_problems{job=~".*(tenure|etcd).*", code=~"election-stopped|service-stopped"} and on (job, instance) etcd_server_has_leader == 1) > 0'
+        for: 0m
+        labels:
+          severity: '{{ if eq $labels.severity "error" }}critical{{ else }}warning{{ end }}'
+        annotations:
+          summary: '{{ or $labels.name $labels.job }} has the problem {{ $labels.code }}: see `tenure doctor` for the remedy.'
+          runbook_url: 'docs/troubleshooting.md#an-election-or-service-has-stopped'
+      - alert: TenureApiConflict
+        expr: 'max by (job, code, severity, name) (tenure_problem{job=~".*(tenure|etcd).*", code=~"election-api-conflict|lock-api-conflict"} and on (job, instance) etcd_server_has_leader == 1) > 0 or on (job, code) max by (job, code, severity) (tenure_problems{job=~".*(tenure|etcd).*", code=~"election-api-conflict|lock-api-conflict"} and on (job, instance) etcd_server_has_leader == 1) > 0'
+        for: 0m
+        labels:
+          severity: '{{ if eq $labels.severity "error" }}critical{{ else }}warning{{ end }}'
+        annotations:
+          summary: '{{ or $labels.name $labels.job }} has the problem {{ $labels.code }}: see `tenure doctor` for the remedy.'
+          runbook_url: 'docs/troubleshooting.md#check-a-cluster'
       - alert: TenureElectionsDegraded
         expr: 'max by (job, code, severity, name) (tenure_problem{job=~".*(tenure|etcd).*", code=~"election-degraded"} and on (job, instance) etcd_server_has_leader == 1) > 0 or on (job, code) max by (job, code, severity) (tenure_problems{job=~".*(tenure|etcd).*", code=~"election-degraded"} and on (job, instance) etcd_server_has_leader == 1) > 0'
         for: 10m

@@ -45,6 +45,8 @@ type Client struct {
 	endServing context.CancelCauseFunc
 	// isGraceful is set if Shutdown was called before Close.
 	isGraceful atomic.Bool
+	// hasPanicked is set if a panic has run the first call of Shutdown or Close.
+	hasPanicked atomic.Bool
 	// idle is set under the lock by the first of these calls, and is closed once no work runs.
 	idle <-chan struct{}
 	// closed is closed once they have nothing left to do.

@@ -50,6 +50,7 @@ func (c *Client) Shutdown(ctx context.Context) error {
 //
 // Unlike Shutdown, it deregisters instances at once, and does not wait for the release of locks from
 // Acquire. Those are asked to stop, and are left to expire. After Shutdown, Close only ends the grace period.
+// If a panic runs a deferred Close, the instances are recorded as failed.
 func (c *Client) Close() error {
 	c.endLife(ErrClosed)
 	return c.awaitClosed(c.startClosing(false))
@@ -68,6 +69,7 @@ func (c *Client) startClosing(isGraceful bool) <-chan error {
 	}
 
 	c.isGraceful.Store(isGraceful)
+	c.hasPanicked.Store(isPanicking())
 	c.endAdmitting(ErrClosed)
 	c.idle = c.running.close(isGraceful)
 

@@ -310,7 +310,7 @@ func refusalOfChange(in *wire.SetInstanceRequest, out *wire.SetInstanceResponse)
 // Replaced is closed when another process has taken the ID. This one then sends nothing more.
 func (r *Registered) Replaced() <-chan struct{} { return r.replaced }
 
-// Deregister removes the instance at once.
+// Deregister removes the instance at once. If a panic runs a deferred call, the instance is recorded as failed.
 func (r *Registered) Deregister(ctx context.Context) error {
 	r.stop()
 	if r.mayBeAnothers.Load() {
@@ -321,6 +321,9 @@ func (r *Registered) Deregister(ctx context.Context) error {
 		Service: r.registration.GetService(), Id: r.registration.GetId(),
 		Incarnation: r.registration.GetIncarnation(),
 	}
+	if r.client.hasPanicked.Load() || r.client.admitting.Err() == nil && isPanicking() {
+		in.Failure = "the work panicked"
+	}
 	return r.client.do(ctx, call{
 		method: "/tenure.v1.Registry/Deregister", in: in, out: &wire.DeregisterResponse{}, cleanup: true,
 	})
@@ -329,7 +332,7 @@ func (r *Registered) Deregister(ctx context.Context) error {
 // leave deregisters the instance of a client that is being closed. Under Shutdown, it stays registered and
 // drained for as long as work runs.
 func (r *Registered) leave(ctx context.Context) error {
-	if serving := r.client.serving; r.client.isGraceful.Load() {
+	if serving := r.client.serving; r.client.isGraceful.Load() && !r.client.hasPanicked.Load() {
 		in := &wire.SetInstanceRequest{Change: &wire.SetInstanceRequest_Drain{Drain: &wire.Drain{}}, Force: true}
 		err := despiteOutage(serving, func() error { return r.set(serving, in) })
 		if err != nil && serving.Err() == nil {

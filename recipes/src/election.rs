@@ -135,6 +135,7 @@ impl<P: Primitives> Elections<P> {
         let mut state = State::from_results(keys, response.into())?;
         state.unix_ms = self.primitives.term_unix_ms();
         state.cluster_id = self.primitives.cluster_id();
+        state.feature_level = self.primitives.feature_level();
 
         // The way a lost leader's session ended decides whether the lock delay applies.
         if let Some(leader) = state.lost_term().and_then(|term| term.leader.as_ref()) {

@@ -28,6 +28,8 @@ pub enum InternalKey {
     HostDrain,
     /// A service that has had instances, and keeps its DNS name.
     FormerService(String),
+    /// The time at which an instance of a service was last stopped.
+    Stop(String),
 }
 
 impl InternalKey {
@@ -50,6 +52,7 @@ impl InternalKey {
             ["departures", name, id] => InternalKey::Departure(name.into(), id.into()),
             ["losses", name] => InternalKey::Losses(name.into()),
             ["former", name] => InternalKey::FormerService(name.into()),
+            ["stopped", name] => InternalKey::Stop(name.into()),
             ["hosts", ..] => InternalKey::HostDrain,
             _ => return None,
         })

@@ -5,3 +5,9 @@ pub const FORMER_SERVICES: u32 = 11;
 
 /// Minimum level at which the names that are granted under a long TTL are remembered for a recovery.
 pub const LONG_TTLS: u32 = 11;
+
+/// Minimum level at which the stop of a leader or an instance is recorded, so that it can be reported.
+pub const STOPS: u32 = 11;
+
+/// Minimum level at which the key for the aliases of problems is stored.
+pub const ALIASES: u32 = 11;

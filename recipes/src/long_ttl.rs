@@ -9,7 +9,7 @@ use tenure_proto::etcdserverpb::PutRequest;
 
 use crate::key::{ROOT, derived_lease};
 use crate::layout::InternalKey;
-use crate::primitives::{Failure, Primitives, grant_timer_lease};
+use crate::primitives::{Failure, Primitives, shared_timer_lease};
 use crate::reads::{Freshness, Reads};
 use crate::step::Step;
 use crate::{election, lock};
@@ -118,10 +118,7 @@ impl Note {
         }
 
         let parts: [&[u8]; 2] = [KIND.as_bytes(), &day(unix_ms)];
-        let lease = match grant_timer_lease(primitives, &parts, LEASE_TTL_S).await {
-            (lease, Ok(_) | Err(Failure::LeaseExists)) => lease,
-            (_, Err(failure)) => return Err(failure),
-        };
+        let lease = shared_timer_lease(primitives, &parts, LEASE_TTL_S).await?;
 
         let mut step = Step::default();
         step.delete_range((self.subject.notes().0, self.key()));

@@ -164,6 +164,18 @@ pub(crate) async fn grant_timer_lease(
     }
 }
 
+/// Does [`grant_timer_lease`] for a lease that several keys share, and that may therefore exist.
+pub(crate) async fn shared_timer_lease(
+    primitives: &impl Primitives,
+    parts: &[&[u8]],
+    ttl_s: i64,
+) -> Result<i64, Failure> {
+    match grant_timer_lease(primitives, parts, ttl_s).await {
+        (lease, Ok(_) | Err(Failure::LeaseExists)) => Ok(lease),
+        (_, Err(failure)) => Err(failure),
+    }
+}
+
 /// Returns whether the store has space for a small key that a request can do without.
 pub(crate) async fn has_space(primitives: &impl Primitives) -> Result<bool, Failure> {
     match primitives.check_space(0).await {

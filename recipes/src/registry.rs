@@ -42,6 +42,7 @@ mod remote;
 mod retire;
 mod selector;
 mod standby;
+mod stops;
 mod validate;
 
 use std::sync::{Arc, Mutex};
@@ -57,13 +58,14 @@ pub use host_drains::{host_drain_key, host_drain_range};
 pub use hosts::{HostIndex, host_names};
 pub use instance::FAILURES_KEPT;
 pub use instance::StoredInstance;
-pub use instance::is_starting;
+pub use instance::{first_pass_unix_ms, is_starting};
 pub use lookup::CachedService;
 pub use mirror::{Delta, InstanceChange, Mirror};
 pub use policy::Policy as EffectivePolicy;
 pub use projection::prefix as projection_prefix;
 pub use remote::{CheckedServices, interval_ms, timeout_ms, validate as validate_check};
 pub use selector::{has_tag, selects};
+pub use stops::{STOP_RETENTION_S, STOPS_MAX};
 pub use validate::register as validate_registration;
 
 /// Maximum number of heartbeats per message.

@@ -47,6 +47,7 @@ impl Checks {
             results: CheckResults::new(node.peers.clone(), node.clock.clone(), leadership.clone()),
             leadership,
             checker: checker.clone(),
+            duties: node.meters.duties.clone(),
         };
 
         Checks { leader, checker }

@@ -194,6 +194,7 @@ pub struct Config {
     /// Time above which serving a request is logged as a warning.
     pub warning_unary_request_duration: Duration,
     pub job_metrics: JobMetrics,
+    pub temporary_names: Vec<String>,
     /// Size of the cache for the newest values of keys; 0 disables it.
     pub value_cache_bytes: u64,
     /// Keep all memory from being swapped out.

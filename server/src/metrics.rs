@@ -18,6 +18,7 @@
 //! | `responses` | the memory budget for responses                               |
 //! | `backups`   | the time of the last backup                                   |
 //! | `quota`     | compactions that keep the data within the quota               |
+//! | `duties`    | background tasks that keep failing                            |
 //! | `process`   | figures of the operating system about this process            |
 //! | `slow`      | limits the log lines about slow operations                    |
 
@@ -25,6 +26,7 @@ mod backups;
 mod changes;
 mod consensus;
 mod disk;
+mod duties;
 mod grpc;
 mod leases;
 mod process;
@@ -46,6 +48,7 @@ pub use backups::Backups;
 pub use changes::Changes;
 pub use consensus::{Apply, Leaders, Peer, PeerFamily};
 pub use disk::Disk;
+pub use duties::Duties;
 pub use grpc::{Grpc, Measurement};
 pub use leases::Leases;
 pub use process::Process;
@@ -68,6 +71,7 @@ pub struct Meters {
     pub responses: Responses,
     pub backups: Backups,
     pub quota: Quota,
+    pub duties: Duties,
 }
 
 impl Meters {
@@ -83,6 +87,7 @@ impl Meters {
             responses: Responses::new(registry),
             backups: Backups::new(registry),
             quota: Quota::new(registry),
+            duties: Duties::default(),
         }
     }
 

@@ -30,6 +30,7 @@
 //! | `peers/standing`, not in `node/` | | closed connections, new addresses | connections to all members | five per member | retries |
 //! | `publish` in this file | | leadership | this member's name and URLs | once | retries |
 
+mod api_conflicts;
 mod authorizer;
 mod compactor;
 mod corruption_check;
@@ -79,6 +80,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 pub use crate::raft::View;
+pub use api_conflicts::ApiConflicts;
 pub use authorizer::Authorizer;
 pub use compactor::Retention;
 pub use error::Error;
@@ -219,6 +221,7 @@ pub struct Node {
     pub sweeper: Sweeper,
     pub reclaimer: Reclaimer,
     pub recorder: Recorder,
+    pub api_conflicts: Arc<ApiConflicts>,
     pub quota: Quota,
     pub clock: Arc<dyn Clock>,
     pub peers: Peers,
@@ -279,6 +282,7 @@ impl Node {
             writer: writer.clone(),
             consensus: consensus.clone(),
             internal_bytes_max: internal_bytes_max(settings.quota_bytes_max),
+            duties: settings.meters.duties.clone(),
         };
         let members =
             Members::new(membership, consensus.clone(), clock.clone(), membership_settings(&settings));
@@ -301,6 +305,7 @@ impl Node {
             leases,
             watches: listeners.watches.clone(),
             recorder: listeners.recorder.clone(),
+            api_conflicts: listeners.api_conflicts.clone(),
             sweeper,
             readiness: settings.readiness.clone(),
             tasks: JoinSet::new(),
@@ -326,10 +331,15 @@ impl Node {
             store: self.local_store(),
             leadership: self.consensus.leadership(),
             recipes: RECIPES,
+            duties: self.meters.duties.clone(),
         };
         self.tasks.spawn(reconciler.run());
         self.tasks.spawn(self.reclaimer.clone().run());
-        self.tasks.spawn(self.recorder.clone().run(self.writer.clone(), self.consensus.leadership()));
+        self.tasks.spawn(self.recorder.clone().run(
+            self.writer.clone(),
+            self.consensus.leadership(),
+            settings.meters.duties.clone(),
+        ));
 
         let Node { consensus, view, writer, leases, watches, quota, members, peers, tasks, .. } = self;
         tasks.spawn(peers.clone().keep_connected());
@@ -352,6 +362,7 @@ impl Node {
             writer: writer.clone(),
             consensus: consensus.clone(),
             peers: peers.clone(),
+            duties: settings.meters.duties.clone(),
         };
         tasks.spawn(corruption_check.run(settings.corruption_check_interval));
 

@@ -2,6 +2,7 @@
 //! them, and counts everything else that the metrics report about keys. It runs on request, and all
 //! requests share the result until the pace allows another.
 
+mod aliases;
 mod cached;
 mod facts;
 mod jobs;
@@ -12,7 +13,7 @@ mod scan;
 mod status;
 mod sync_keys;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -23,18 +24,20 @@ use tenure_proto::internal::RefusedCandidate;
 use tenure_proto::tenure::v1::{MemberStatus, ProblemLimits};
 use tenure_recipes::ROOT;
 use tenure_state::Interval;
+use tenure_state::raise::{self, Skip};
 use tokio::sync::Mutex;
 
 use crate::config::Config;
 use crate::dns::Directory;
 use crate::metrics::Registry;
-use crate::node::{Node, View};
+use crate::node::{ApiConflicts, LocalStore, Node, View};
 use crate::peers::Peers;
 use crate::raft::Consensus;
 use crate::runtime::clock::Clock;
 use crate::runtime::offload::{self, Lane};
 use crate::runtime::simulation;
 use crate::transport::ServiceEntry;
+use aliases::Aliases;
 use facts::FactMetrics;
 pub use facts::{CertificateMetrics, HAS_LEADER};
 use jobs::{JobMetrics, Jobs};
@@ -61,6 +64,12 @@ pub struct Problems {
     status: StatusReader,
     /// `None` if this member serves no DNS.
     dns: Option<Arc<Directory>>,
+    api_conflicts: Arc<ApiConflicts>,
+    temporary_names: Vec<String>,
+    revision_skip: Skip,
+    store: LocalStore,
+    /// Loaded when the metrics first hide the name of a problem.
+    aliases: OnceLock<Arc<Aliases>>,
     /// Locked during a scan.
     pace: Arc<Mutex<Pace>>,
     latest: parking_lot::Mutex<Arc<Scan>>,
@@ -79,6 +88,9 @@ struct Scan {
 pub struct Report {
     of_members: Vec<Problem>,
     scan: Arc<Scan>,
+    shows_names: bool,
+    /// `None` if the metrics show names, or the key is not available.
+    aliases: Option<Arc<Aliases>>,
     /// Reasons why problems may be missing.
     pub incomplete: Vec<String>,
     pub is_own_check_complete: bool,
@@ -101,6 +113,11 @@ impl Problems {
             jobs: JobMetrics::new(node, config),
             status: StatusReader::new(node, config),
             dns: (!config.dns.listen.is_empty()).then(|| Arc::new(Directory::new(&config.dns, node))),
+            api_conflicts: node.api_conflicts.clone(),
+            temporary_names: config.temporary_names.clone(),
+            revision_skip: config.recovery.revision_skip,
+            store: node.local_store(),
+            aliases: OnceLock::new(),
             pace: Arc::default(),
             latest: parking_lot::Mutex::default(),
         }
@@ -119,6 +136,11 @@ impl Problems {
     /// Records that the authenticated `user` lacks the permission to stand in `election`.
     pub fn record_refused_candidate(&self, user: &str, election: &str) {
         self.members.record_refusal(user, election);
+    }
+
+    /// Sets the variable whose new password is not that of `root`, if there is one.
+    pub fn set_ignored_password(&self, variable: Option<String>) {
+        *self.members.observer.protection.ignored_variable.lock() = variable;
     }
 
     /// Returns the names of the responding members whose DNS would lose all names under authentication.
@@ -177,12 +199,30 @@ impl Problems {
         ]);
         incomplete.extend(gaps);
         incomplete.extend_from_slice(&scan.incomplete);
-        Some(Report { of_members: problems, scan, incomplete, is_own_check_complete })
+
+        let shows_names = self.jobs.shows_names();
+        let hides_any =
+            !shows_names && scan.problems.iter().any(|problem| problem.code.kind().is_of_application());
+        let aliases = if hides_any { self.aliases(patience).await } else { None };
+        Some(Report { of_members: problems, scan, shows_names, aliases, incomplete, is_own_check_complete })
+    }
+
+    async fn aliases(self: &Arc<Self>, patience: Duration) -> Option<Arc<Aliases>> {
+        if self.aliases.get().is_none() {
+            // A task of its own completes the loading for the next report if this one cannot wait.
+            let this = self.clone();
+            let loading = tokio::spawn(offload::run(Lane::Bulk, async move {
+                this.aliases.set(Arc::new(Aliases::load(&this.store).await?)).ok()
+            }));
+            let _ = tokio::time::timeout(patience, loading).await;
+        }
+        self.aliases.get().cloned()
     }
 
     /// Renders the metrics of jobs and of problems.
     pub fn render(&self, report: &Report) -> String {
-        self.jobs.render(&report.scan.jobs) + &report.render(&self.jobs)
+        self.jobs.render(&report.scan.jobs, |name| report.label(Kind::Job, name), report.shows_names)
+            + &report.render(&self.jobs)
     }
 
     /// Returns the collisions of the names that this member's DNS exposes, or `None` if it cannot read them.
@@ -202,7 +242,9 @@ impl Problems {
         let corrected_unix_ms = unix_ms.cast_signed().saturating_add(clock_correction_ms);
 
         let (start, end) = ROOT.below(&[]);
-        let mut examination = Examination::new(corrected_unix_ms).in_cluster(self.peers.cluster().0);
+        let mut examination = Examination::new(corrected_unix_ms)
+            .in_cluster(self.peers.cluster().0)
+            .with_temporary_names(self.temporary_names.clone());
         let mut has_all_values = true;
         for entry in scan::keys(view, Interval::new(&start, &end)) {
             examination.add_key(&entry.key, || {
@@ -225,17 +267,26 @@ impl Problems {
         let mut problems = examination.finish();
         has_all_values &= collisions.is_some();
         problems.extend(collisions.into_iter().flatten());
+        problems.extend(self.api_conflicts.problems());
+        problems.extend(self.revision_ahead(corrected_unix_ms.unsigned_abs()));
         problems.extend(
             self.peers.timeline().into_iter().flat_map(|timeline| sync_keys::problems(view, timeline)),
         );
         let incomplete = unmet(&[
             (has_all_values, "some keys could not be read"),
             (has_all_jobs, "there is too much data below once/ to examine all jobs"),
-            (has_room, "too many instances have failed to remember further ones"),
+            (has_room, "too many instances have failed or stopped to remember further ones"),
             (problems.len() <= PROBLEMS_MAX, "there are too many problems to keep them all"),
         ]);
+        problems.sort_unstable();
         problems.truncate(PROBLEMS_MAX);
         Scan { census, jobs, problems, incomplete, unix_ms }
+    }
+
+    fn revision_ahead(&self, now_unix_ms: u64) -> Option<Problem> {
+        let revision = self.view.machine().revision();
+        raise::is_ahead_of_clock(revision, now_unix_ms, self.revision_skip)
+            .then(|| tenure_problems::revision_ahead(revision.0))
     }
 }
 
@@ -250,6 +301,20 @@ impl Report {
         let mut problems: Vec<_> = self.scan.problems.iter().chain(&self.of_members).collect();
         problems.sort();
         problems
+    }
+
+    /// Returns the name of a subject in the metrics, if those hide its own.
+    pub fn alias(&self, kind: Kind, name: &str) -> Option<String> {
+        self.aliases.as_ref()?.of(kind, name)
+    }
+
+    /// Returns the value of a subject's label `name`, or `None` if it gets no series of its own.
+    fn label(&self, kind: Kind, name: &str) -> Option<String> {
+        if self.shows_names || !kind.is_of_application() {
+            Some(jobs::label_value(name))
+        } else {
+            self.alias(kind, name)
+        }
     }
 
     pub fn census(&self) -> &Census {
@@ -278,15 +343,15 @@ impl Report {
         problems.iter().for_each(|problem| count(problem.code, problem.severity).increment(1.0));
 
         let mut job_names = 0..jobs.names_max;
-        let may_name = |problem: &&Problem| match problem.code.kind() {
-            Kind::Cluster | Kind::Member => true,
-            Kind::Job => jobs.shows_names() && job_names.next().is_some(),
-            _ => jobs.shows_names(),
-        };
+        problems.retain(|problem| problem.code.kind() != Kind::Job || job_names.next().is_some());
+        let labelled = problems
+            .into_iter()
+            .filter_map(|problem| Some((problem, self.label(problem.code.kind(), &problem.name)?)));
+
         let named = ("tenure_problem", "1 for each of the 200 most urgent problems.");
-        for problem in problems.into_iter().filter(may_name).take(NAMED_MAX) {
+        for (problem, name) in labelled.take(NAMED_MAX) {
             let [code, severity] = labels(problem.code, problem.severity);
-            registry.gauge(named, &[code, severity, ("name", &jobs::label_value(&problem.name))]).set(1.0);
+            registry.gauge(named, &[code, severity, ("name", &name)]).set(1.0);
         }
         registry.render()
     }

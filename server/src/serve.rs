@@ -3,6 +3,7 @@
 
 mod addresses;
 mod administrator;
+mod changed_password;
 mod dns;
 mod listeners;
 mod memory;
@@ -205,7 +206,7 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
 
     let frontend = Frontend {
         scrape: scrape.clone(),
-        pages: Arc::new(Pages::new(&node, scrape, &registry)),
+        pages: Arc::new(Pages::new(&node, scrape.clone(), &registry)),
         grpc: Arc::new(Grpc::new(&registry, config.warning_unary_request_duration)),
         tokens: security.tokens.clone(),
         audit: security.audit_log.clone().map(|log| api::Audit::new(&config, log, &node)),
@@ -229,6 +230,7 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
 
     node.readiness.set_serving();
     servers.spawn(checks.run_until(stopped(stopping.clone())));
+    servers.spawn(changed_password::watch(&startup, &node, &scrape.problems, stopped(stopping.clone())));
     log_ready(&config, &identity, &node);
     supervisor.ready();
 

@@ -77,7 +77,7 @@ impl Registry {
             // Incarnation 0 matches any incarnation.
             connection
                 .method(DEREGISTER)
-                .call(&DeregisterRequest { service, id, incarnation: 0 })
+                .call(&DeregisterRequest { service, id, incarnation: 0, ..Default::default() })
                 .await
                 .map(drop)
         };

@@ -298,7 +298,11 @@ impl Running {
                     None => is_connected = false,
                 },
                 exited = self.children.next() => match exited {
-                    Some(exited) if exited.pid == self.supervisor => return self.finish(&exited).await,
+                    Some(exited) if exited.pid == self.supervisor => {
+                        // Take note of a signal that has reached the command and this process together.
+                        self.signals.next_unmerged().now_or_never();
+                        return self.finish(&exited).await;
+                    }
                     // An orphan that this process adopted.
                     Some(_) => {}
                     None => return Err(Failure::lost("the command's supervisor exited unexpectedly")),

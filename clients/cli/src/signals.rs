@@ -146,6 +146,11 @@ pub async fn wait_as_pid_one() -> u8 {
     }
 }
 
+/// Returns whether any listener has returned a termination signal.
+pub fn has_arrived() -> bool {
+    LATEST_BURST.lock().is_some()
+}
+
 /// Returns whether a signal asks a command to stop. SIGHUP does not, because servers reload on it.
 pub fn is_stop(signal: Number) -> bool {
     matches!(signal, Number::INT | Number::TERM | Number::QUIT)

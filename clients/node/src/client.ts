@@ -44,8 +44,19 @@ export class Tenure implements AsyncDisposable {
   /**
    * Registers an instance of a service, and registers it again if the cluster loses it. In an outage that
    * outlasts `timeoutMs`, it warns and continues in the background.
+   *
+   * With `work`, the instance is registered until that has settled. If it throws before the client's end,
+   * the instance is recorded as failed, unless the error is an `AbortError`.
    */
-  async register(service: string, options: RegisterOptions): Promise<Registration> {
+  register<T>(service: string, options: RegisterOptions, work: (instance: Registration) => T | PromiseLike<T>): Promise<T>;
+  register(service: string, options: RegisterOptions): Promise<Registration>;
+  async register<T>(service: string, options: RegisterOptions, work?: (instance: Registration) => T | PromiseLike<T>): Promise<T | Registration> {
+    if (work !== undefined) validate.callback("the callback", work);
+    const registration = await this.#register(service, options);
+    return work ? registration.run(work) : registration;
+  }
+
+  async #register(service: string, options: RegisterOptions): Promise<Registration> {
     const registration = new Registration(this.#cluster, service, options);
     await keepAlive(registration.start(options));
 

@@ -13,3 +13,8 @@ export function shorten(text: string): string {
   const bytes = Buffer.alloc(256);
   return bytes.toString("utf8", 0, bytes.write(text));
 }
+
+/** Returns the type of an error, which unlike its message contains no secret. */
+export function typeOf(error: unknown): string {
+  return error instanceof Error ? error.constructor.name : typeof error;
+}

@@ -112,7 +112,13 @@ pub(super) fn resign(state: &State, request: &ElectionResignRequest) -> Verdict<
     };
 
     let transition = Transition {
-        end: Some(Ending { end, note: request.note.clone(), transfer_id, failed: request.failed }),
+        end: Some(Ending {
+            end,
+            note: request.note.clone(),
+            transfer_id,
+            failed: request.failed,
+            finished: request.finished,
+        }),
         handover: handover_end.or(succession.handover),
         stand_again: request.stand_again && !request.closing,
         ..succession
@@ -293,7 +299,8 @@ fn due_with_leader(state: &State, term: &ElectionTerm) -> Option<Transition> {
         return Some(abort_handover(Reason::Deadline));
     }
     let note = format!("did not hand over to {} within {} s", handover.to_candidate_id, handover.deadline_s);
-    let ending = Ending { end: End::Deposed, note, transfer_id: handover.transfer_id.clone(), failed: false };
+    let ending =
+        Ending { end: End::Deposed, note, transfer_id: handover.transfer_id.clone(), ..Ending::default() };
     let mut transition = remove_leader(state, ending, &handover.requested_by, handover.skip_delay);
     if state.policy.has_quorum() {
         // The target can report only from now on.

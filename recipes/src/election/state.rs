@@ -53,6 +53,7 @@ pub(super) struct State {
     /// Time of the read, which a transition records in the terms that it starts and ends.
     pub unix_ms: i64,
     pub cluster_id: u64,
+    pub feature_level: u32,
 }
 
 /// The candidates that a read includes. Their keys are not in order of election, so finding the

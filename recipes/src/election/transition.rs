@@ -49,6 +49,7 @@ pub(super) struct Ending {
     /// Set if a switchover ended the term.
     pub transfer_id: String,
     pub failed: bool,
+    pub finished: bool,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -83,6 +84,7 @@ impl Transition {
             value,
             leader: Some(leader),
             start_unix_ms: state.unix_ms,
+            expects_successor: previous.expects_successor,
             failures_unix_ms: previous.failures_unix_ms,
             brief_since_unix_ms: brief_since.unwrap_or(0),
             final_ranks: if state.policy.has_quorum() { state.reports().final_ranks() } else { Vec::new() },
@@ -93,13 +95,17 @@ impl Transition {
     /// Returns the latest term of `state`, with the end that this transition gives it.
     fn latest_term(&self, state: &State) -> Option<ElectionTerm> {
         let mut record = state.last.as_ref()?.value.clone();
-        let Some(Ending { end, note, transfer_id, failed }) = &self.end else { return Some(record) };
+        let Some(Ending { end, note, transfer_id, failed, finished }) = &self.end else {
+            return Some(record);
+        };
 
         debug_assert_ne!(*end, End::Running);
         record.set_end(*end);
         record.end_unix_ms = state.unix_ms;
         record.note.clone_from(note);
         record.failed = *failed;
+        let has_worked = record.expects_successor || !stability::is_starting(&record);
+        record.expects_successor = has_worked && !finished && state.feature_level >= crate::level::STOPS;
         record.transfer_id.clone_from(transfer_id);
         stability::record_end(&mut record);
         Some(record)

@@ -19,6 +19,7 @@ use super::keys::{self, InstanceKey, ServiceKey};
 use super::limited_policy::IF_ABSENT;
 use super::lookup::KEYS_PER_READ;
 use super::policy::{self, Policy};
+use super::stops::is_in_service;
 use super::validate::{self, WEIGHT_MAX};
 use super::{Attempts, Registry, drain, overrides, projection};
 use crate::attempt::Attempt;
@@ -102,6 +103,11 @@ impl<P: Primitives> Registry<P> {
         let mut step = Step::default();
         projection::replace_record(&mut step, stored, &record, stored.kv.lease);
         self.mark_standby(&mut step, &request.service, &record);
+        if is_in_service(&stored.record) && !is_in_service(&record) {
+            let is_by_operator =
+                record.maintenance || record.drain.as_ref().is_some_and(|drain| drain.persistent);
+            self.record_stop(&mut step, &request.service, is_by_operator).await?;
+        }
         if checks_minimum {
             // Concurrent withdrawals conflict on this key, so they cannot rely on the same count.
             let withdrawals = keys::service_key(ServiceKey::Withdrawals, &request.service);

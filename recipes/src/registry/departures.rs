@@ -14,7 +14,7 @@ use tenure_proto::tenure::v1::InstanceRecord;
 use super::instance::{StoredInstance, add_failures, first_pass_unix_ms, weight};
 use super::keys::{self, InstanceKey};
 use super::{Attempts, Registry};
-use crate::primitives::{EXPIRY_GRACE_MS, Failure, Primitives, grant_timer_lease, has_space};
+use crate::primitives::{EXPIRY_GRACE_MS, Failure, Primitives, has_space, shared_timer_lease};
 use crate::reads::{Freshness, Reads};
 use crate::step::Step;
 
@@ -79,10 +79,7 @@ impl<P: Primitives> Registry<P> {
         let period = self.now_unix_ms() / (PERIOD_S * 1_000);
         let parts: [&[u8]; 3] = [&prefix, &period.to_be_bytes(), &retention_s.to_be_bytes()];
 
-        match grant_timer_lease(&self.primitives, &parts, retention_s + PERIOD_S).await {
-            (lease, Ok(_) | Err(Failure::LeaseExists)) => Ok(lease),
-            (_, Err(failure)) => Err(failure),
-        }
+        shared_timer_lease(&self.primitives, &parts, retention_s + PERIOD_S).await
     }
 
     async fn read_departures(

@@ -7,7 +7,7 @@ use super::instance::{self, StoredInstance};
 use super::instance_state::InstanceState;
 use super::keys::{self, InstanceKey};
 use super::policy::Policy;
-use super::{Attempts, Registry, projection, validate};
+use super::{Attempts, Registry, projection, stops, validate};
 use crate::attempt::Attempt;
 use crate::primitives::{Failure, Primitives, has_space};
 use crate::reads::header;
@@ -71,10 +71,10 @@ impl<P: Primitives> Registry<P> {
             None
         } else {
             let record = &stored.record;
-            let is_intended = instance::is_starting(record) || record.drain.is_some() || record.maintenance;
-            let failed = record.health() == Health::Critical && !is_intended;
-            let health_since_unix_ms = if failed { record.health_since_unix_ms } else { self.now_unix_ms() };
-            let departure = InstanceRecord { failed, health_since_unix_ms, ..record.clone() };
+            let departure = departure(record, &request.failure, self.now_unix_ms());
+            if stops::is_in_service(record) && !departure.failed {
+                self.record_stop(&mut step, &request.service, request.finished).await?;
+            }
             self.record_departures(&mut step, &request.service, vec![departure]).await?;
             self.save_overrides(&mut step, record).await?
         };
@@ -126,6 +126,7 @@ impl<P: Primitives> Registry<P> {
         step.delete(keys::instance_key(InstanceKey::DrainTimer, service, id));
         step.delete(keys::departure(service, id));
         step.delete(keys::losses(service));
+        step.delete(keys::stop(service));
     }
 
     /// Returns a lease for the tombstone. The instance's own lease can be reused, as no one renews
@@ -162,4 +163,28 @@ impl<P: Primitives> Registry<P> {
         }
         projection::project(step, Some(&stored.record), None);
     }
+}
+
+/// Returns the departure of an instance whose process leaves, after a `failure` unless that is empty.
+fn departure(record: &InstanceRecord, failure: &str, now_unix_ms: i64) -> InstanceRecord {
+    let is_withdrawn = record.drain.is_some() || record.maintenance;
+    let was_failing = record.health() == Health::Critical && !instance::is_starting(record);
+    let mut departure = InstanceRecord {
+        failed: !is_withdrawn && (was_failing || !failure.is_empty()),
+        health_since_unix_ms: if was_failing && !is_withdrawn {
+            record.health_since_unix_ms
+        } else {
+            now_unix_ms
+        },
+        ..record.clone()
+    };
+
+    if departure.failed && !failure.is_empty() {
+        departure.set_health(Health::Critical);
+        failure.clone_into(&mut departure.note);
+        if instance::is_routable(record) {
+            instance::add_failures(&mut departure, &[now_unix_ms]);
+        }
+    }
+    departure
 }

@@ -7,7 +7,7 @@ use tenure_proto::mvccpb::KeyValue;
 
 use super::{Registry, keys};
 use crate::level;
-use crate::primitives::{Failure, NO_LEASE, Primitives, grant_timer_lease};
+use crate::primitives::{Failure, NO_LEASE, Primitives, shared_timer_lease};
 use crate::reads::{Freshness, Reads};
 use crate::step::Step;
 
@@ -55,10 +55,7 @@ impl<P: Primitives> Registry<P> {
 
         let period = self.now_unix_ms() / (PERIOD_S * 1_000);
         let parts: [&[u8]; 2] = [&keys::all_former().0, &period.to_be_bytes()];
-        let lease = match grant_timer_lease(&self.primitives, &parts, NAME_RETENTION_S + PERIOD_S).await {
-            (lease, Ok(_) | Err(Failure::LeaseExists)) => lease,
-            (_, Err(failure)) => return Err(failure),
-        };
+        let lease = shared_timer_lease(&self.primitives, &parts, NAME_RETENTION_S + PERIOD_S).await?;
 
         let since = seniority(Some(policy), record.as_ref()).unwrap_or_default();
         step.put_bytes(key, since.to_string().into(), lease);

@@ -3,6 +3,7 @@
 //! ```text
 //! services/<service>                       policy; exists while the service has a policy or instances
 //! former/<service>                         a revision; on a lease while the service is absent
+//! stopped/<service>                        Unix milliseconds, on a lease: an instance was stopped
 //! departures/<service>/<id>                InstanceRecord, on a lease: an instance that has left
 //! registry/<service>/instance/<id>         InstanceRecord; once lost, on the lease that removes it
 //! registry/<service>/alive/<id>            empty, on the lease that heartbeats renew
@@ -23,6 +24,7 @@ use crate::key::ROOT;
 const DEPARTURES: &str = "departures";
 const FORMER: &str = "former";
 const LOSSES: &str = "losses";
+const STOPPED: &str = "stopped";
 const REGISTRY: &str = "registry";
 const SERVICES: &str = "services";
 
@@ -143,6 +145,14 @@ pub fn former(service: &str) -> Vec<u8> {
 
 pub fn all_former() -> Range {
     ROOT.below(&[FORMER])
+}
+
+pub fn stop(service: &str) -> Vec<u8> {
+    ROOT.key(&[STOPPED, service])
+}
+
+pub fn all_stops() -> Range {
+    ROOT.below(&[STOPPED])
 }
 
 pub fn departure(service: &str, id: &str) -> Vec<u8> {

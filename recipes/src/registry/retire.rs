@@ -28,11 +28,12 @@ impl<P: Primitives> Registry<P> {
         let policy = keys::policy(service);
         let losses = keys::losses(service);
         let former = keys::former(service);
+        let stop = keys::stop(service);
         let departures = keys::departures(service);
 
         let mut attempts = Attempts::default();
         loop {
-            let (revision, singles) = read_keys(&self.primitives, [&policy, &losses, &former]).await?;
+            let (revision, singles) = read_keys(&self.primitives, [&policy, &losses, &former, &stop]).await?;
             let mut exists = singles.iter().any(Option::is_some);
             let mut is_in_use = false;
             let visit = |kv: KeyValue| {
@@ -53,6 +54,7 @@ impl<P: Primitives> Registry<P> {
             step.delete(policy.clone());
             step.delete(losses.clone());
             step.delete(former.clone());
+            step.delete(stop.clone());
             if step.commit(&self.primitives).await?.is_some() {
                 exists |= self.delete_host_drains(|drain| drain.service == service).await?;
                 return Ok(if exists { Outcome::Retired } else { Outcome::NotFound });

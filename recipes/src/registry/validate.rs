@@ -131,6 +131,7 @@ pub fn heartbeats(heartbeats: &[Heartbeat]) -> Validation {
 }
 
 pub fn deregister(request: &DeregisterRequest) -> Validation {
+    check::note(&request.failure)?;
     check_names(&request.service, &request.id)?;
     // The incarnation 0 is allowed here, and matches any instance.
     check_incarnation(request.incarnation, 0)

@@ -14,3 +14,4 @@ mod races;
 mod reference;
 mod remote;
 mod stepwise;
+mod stops;

@@ -36,7 +36,7 @@ export function verdict({ problems, incomplete, checked_unix_ms: checked }) {
  * @returns {Child}
  */
 export function problemRow(context, problem) {
-  const { code, severity, kind, name, message, remedy, since_unix_ms: since } = problem;
+  const { code, severity, kind, name, alias, message, remedy, since_unix_ms: since } = problem;
   const subject = `${kind} ${name}`;
   const anchor = kind === "member" ? h("a", { href: "#/members" }, name) : link(`${kind}s`, name);
   const text = message.startsWith(subject) ? [`${capitalize(kind)} `, anchor, message.slice(subject.length)] : capitalize(message);
@@ -47,7 +47,7 @@ export function problemRow(context, problem) {
     { key: `${code} ${message}`, title: code },
     severity === "error" ? state("bad", "Error") : state("doubtful", "Warning"),
     " ",
-    h("div", {}, text, ". ", since && ["Since ", time(since), ". "], h("small", { class: "quiet" }, advice, "."), context.actions.form(`${code} ${name}`)),
+    h("div", {}, text, ". ", since && ["Since ", time(since), ". "], h("small", { class: "quiet" }, advice, ".", alias && ` In alerts: ${alias}.`), context.actions.form(`${code} ${name}`)),
     remedy.includes("`tenure retire ") && context.actions.button(`${code} ${name}`, retiring(context, problem)),
   );
 }

@@ -29,5 +29,6 @@ pub mod log_owner;
 pub mod recovery;
 pub mod restore;
 pub mod returning;
+pub mod root_password;
 pub mod stopped;
 pub mod urls;

@@ -29,6 +29,11 @@ pub enum Kind {
 }
 
 impl Kind {
+    /// Returns whether clients choose the names of this kind.
+    pub fn is_of_application(self) -> bool {
+        !matches!(self, Kind::Cluster | Kind::Member)
+    }
+
     pub fn as_str(self) -> &'static str {
         match self {
             Kind::Cluster => "cluster",
@@ -100,6 +105,20 @@ codes! {
         "start more instances, or lower --min-available with `tenure policy service {}`";
     ElectionVacant "election-vacant" Error Election
         "start a candidate, or see `tenure why {}`; if it is gone for good, run `tenure retire election {}`";
+    LockApiConflict "lock-api-conflict" Error Lock
+        "use one API for this name on all hosts: either Tenure's, or etcd's as in `etcdctl lock`";
+    ElectionApiConflict "election-api-conflict" Error Election
+        "use one API for this name on all hosts: either Tenure's, or etcd's as in `etcdctl elect`";
+    TaskFailing "task-failing" Error Member
+        "remove the cause, or restart it so that another member leads";
+    ElectionStopped "election-stopped" Warning Election
+        "start a candidate; if its work is complete, run `tenure retire election {}`";
+    ServiceStopped "service-stopped" Warning Service
+        "start an instance; if it is no longer needed, run `tenure retire service {}`";
+    RevisionAhead "revision-ahead" Warning Cluster
+        "check the clocks; if they are right, see \"Revisions and fencing tokens\" in docs/operations/recovery.md";
+    PasswordIgnored "password-ignored" Warning Member
+        "set the new password with `tenure user passwd root`, or restore the variable and restart it";
     AuthDisabled "auth-disabled" Warning Cluster
         "run `tenure auth enable`, or remove that setting";
     DnsEmpty "dns-empty" Warning Member

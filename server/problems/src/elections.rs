@@ -2,7 +2,8 @@
 //!
 //! An election is vacant if its leader was lost and too few candidates stand, if none is eligible, or
 //! if a transfer has left none. So is one that has had no leader for 45 s, or whose leader has been
-//! starting, or has been asked to stop its work, for that long.
+//! starting, or has been asked to stop its work, for that long. An election whose candidates have all
+//! left in good order is only *stopped*.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -96,7 +97,7 @@ impl Elections {
                     let vacancy = election.vacancy(name, self.cluster_id, now_unix_ms);
                     let vacant = election.with_refusal(name, vacancy, now_unix_ms);
                     let degraded = election.shortage(name, self.cluster_id).filter(|_| vacant.is_none());
-                    (vacant, degraded)
+                    (vacant.or_else(|| election.stop(name, now_unix_ms)), degraded)
                 }
             };
             [vacant, election.instability(name, now_unix_ms), degraded].into_iter().flatten()
@@ -181,6 +182,13 @@ impl Election {
             problem("has no leader, although a candidate waits")
                 .with_remedy("see `tenure why {}` for the delay")
         })
+    }
+
+    /// Reports a vacancy after an orderly end, unless the leader's work was complete.
+    fn stop(&self, name: &str, now_unix_ms: i64) -> Option<Problem> {
+        let term = self.term.as_ref().filter(|term| term.expects_successor)?;
+        let predicate = "has had no leader since the last one stopped";
+        Problem::if_stopped(Code::ElectionStopped, name, predicate, term.end_unix_ms, now_unix_ms)
     }
 
     /// Returns whether the election has had no term since it was created, retired or restored.

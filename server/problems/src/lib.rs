@@ -1,5 +1,5 @@
 //! Decides what needs an operator's attention. The API, the metrics, the command line and the console
-//! only show these problems. What was stopped on purpose is not one.
+//! only show these problems. An election or service that has worked is expected to go on.
 
 pub mod census;
 pub mod clocks;
@@ -30,12 +30,14 @@ use services::Services;
 use tenure_recipes::layout::{
     ElectionKey, InstanceKey, InternalKey, LockKey, RegistryKey, ServiceKey, Timer,
 };
-use tenure_recipes::registry::{DEPARTURES_MAX, FAILURES_KEPT};
+use tenure_recipes::registry::{DEPARTURES_MAX, FAILURES_KEPT, STOP_RETENTION_S, STOPS_MAX};
 
 /// Time after which waiting for a lock, or starting, has taken too long.
 const PATIENCE_MS: i64 = 600_000;
+/// Time for which a rollout may leave an election without a leader, or a service without its instances.
+const ROLLOUT_MS: i64 = 120_000;
 /// Time within which failures count as repeated.
-const REPEAT_WINDOW_MS: i64 = 900_000;
+pub const REPEAT_WINDOW_MS: i64 = 900_000;
 /// Length to which the name of a user is cut.
 pub const USER_CHARS_MAX: usize = 128;
 
@@ -94,6 +96,19 @@ impl Problem {
         is_recent.then(|| Problem::new(code, name, predicate).since(first_unix_ms))
     }
 
+    /// Returns the problem of a subject that has not worked since a stop, unless that is recent or a day ago.
+    fn if_stopped(
+        code: Code,
+        name: &str,
+        predicate: &str,
+        stop_unix_ms: i64,
+        now_unix_ms: i64,
+    ) -> Option<Problem> {
+        let is_due =
+            (ROLLOUT_MS..STOP_RETENTION_S * 1_000).contains(&now_unix_ms.saturating_sub(stop_unix_ms));
+        is_due.then(|| Problem::new(code, name, predicate).since(stop_unix_ms))
+    }
+
     fn error_if(self, is_error: bool) -> Problem {
         Problem { severity: if is_error { Severity::Error } else { self.severity }, ..self }
     }
@@ -125,6 +140,7 @@ impl Problem {
             user: self.user.clone(),
             predicate: predicate.clone(),
             general_remedy: self.remedy.replace("{}", "NAME"),
+            alias: String::new(),
         }
     }
 }
@@ -137,6 +153,14 @@ pub fn shell_word(name: &str) -> String {
     }
     let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:/".contains(c));
     if is_plain { name.to_owned() } else { format!("'{name}'") }
+}
+
+/// Returns the problem of a revision that the next recovery could not exceed with the help of the clock.
+pub fn revision_ahead(revision: i64) -> Problem {
+    let predicate = format!(
+        "has the revision {revision}, which is ahead of the clock, so fencing tokens could repeat after a recovery"
+    );
+    Problem::new(Code::RevisionAhead, "", predicate)
 }
 
 /// Formats a time in the future.
@@ -153,6 +177,9 @@ pub struct Examination {
     now_unix_ms: i64,
     census: CensusBuilder,
     departures: usize,
+    stops: usize,
+    /// Prefixes of the names that are not expected to go on.
+    temporary: Vec<String>,
     elections: Elections,
     locks: Locks,
     services: Services,
@@ -164,6 +191,8 @@ impl Examination {
         Examination {
             census: CensusBuilder::default(),
             departures: 0,
+            stops: 0,
+            temporary: Vec::new(),
             now_unix_ms,
             elections: Elections::default(),
             locks: Locks::default(),
@@ -176,6 +205,11 @@ impl Examination {
     pub fn in_cluster(mut self, cluster_id: u64) -> Examination {
         self.elections.cluster_id = cluster_id;
         self
+    }
+
+    /// Declares the elections and services with these prefixes temporary, so that their stop is no problem.
+    pub fn with_temporary_names(self, temporary: Vec<String>) -> Examination {
+        Examination { temporary, ..self }
     }
 
     /// Examines the next key in key order. `value` is called only where the value matters.
@@ -192,7 +226,7 @@ impl Examination {
         self.census.add(&key, value);
 
         let now = self.now_unix_ms;
-        let Examination { elections, locks, services, departures, .. } = self;
+        let Examination { elections, locks, services, departures, stops, .. } = self;
         match &key {
             InternalKey::Election(name, ElectionKey::Candidate { .. }) => {
                 with(value(), |candidate| elections.add_candidate(name, candidate));
@@ -216,6 +250,12 @@ impl Examination {
             InternalKey::Departure(..) => {
                 *departures += 1;
                 with(value(), |record| services.add_departure(&record, now));
+            }
+            InternalKey::Stop(name) => {
+                *stops += 1;
+                if let Some(unix_ms) = value().and_then(|value| str::from_utf8(&value).ok()?.parse().ok()) {
+                    services.add_stop(name, unix_ms);
+                }
             }
             InternalKey::Losses(name) => with(value(), |losses| services.add_losses(name, &losses)),
             InternalKey::Registry(RegistryKey::Instance { kind: InstanceKey::Instance, .. }) => {
@@ -263,9 +303,9 @@ impl Examination {
         self.census.counts()
     }
 
-    /// Returns whether further failures of instances would be remembered.
+    /// Returns whether further failures and stops of instances would be remembered.
     pub fn has_room_for_failures(&self) -> bool {
-        self.departures < DEPARTURES_MAX
+        self.departures < DEPARTURES_MAX && self.stops < STOPS_MAX
     }
 
     /// Returns the problems, the most urgent first.
@@ -273,7 +313,11 @@ impl Examination {
         let mut problems = self.jobs;
         problems.extend(self.elections.problems(self.now_unix_ms));
         problems.extend(self.locks.problems(self.now_unix_ms));
-        problems.extend(self.services.problems());
+        problems.extend(self.services.problems(self.now_unix_ms));
+        problems.retain(|Problem { code, name, .. }| {
+            let is_stop = matches!(code, Code::ElectionStopped | Code::ServiceStopped);
+            !(is_stop && self.temporary.iter().any(|prefix| name.starts_with(prefix)))
+        });
         problems.sort_unstable();
         problems
     }

@@ -1,11 +1,12 @@
 //! The rules for services and their hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use tenure_proto::tenure::v1::{Health, HostDrain, InstanceRecord, Protection, ServiceLosses, ServicePolicy};
 
-use super::{Code, PATIENCE_MS, Problem};
-use tenure_recipes::registry::{HostIndex, host_names, is_starting};
+use super::{Code, PATIENCE_MS, Problem, ROLLOUT_MS};
+use tenure_recipes::registry::{HostIndex, first_pass_unix_ms, host_names, is_starting};
 
 /// Number of services that the problem of a host names.
 const NAMES_MAX: usize = 5;
@@ -32,6 +33,10 @@ struct Service {
     /// For each starting instance that fails its checks, the time since when. It is no problem yet while
     /// others serve.
     failing_starts: Vec<i64>,
+    /// The periods in which the routable and the stopped instances have worked.
+    periods_unix_ms: Vec<RangeInclusive<i64>>,
+    /// The time at which an instance was last stopped, unless an operator or finished work came later.
+    stop_unix_ms: Option<i64>,
     /// It has an instance that is not lost.
     is_in_use: bool,
     /// Drained or in maintenance on purpose.
@@ -72,7 +77,10 @@ impl Services {
     }
 
     pub fn add_departure(&mut self, record: &InstanceRecord, now_unix_ms: i64) {
-        let Some(registration) = record.registration.as_ref().filter(|_| record.failed) else { return };
+        let Some(registration) = &record.registration else { return };
+        if !record.failed {
+            return self.service(&registration.service).add_period(record, record.health_since_unix_ms);
+        }
         let hosts = host_names(registration);
         self.index.add(&hosts);
 
@@ -80,6 +88,10 @@ impl Services {
         service.add_failures(&registration.service, record, now_unix_ms);
         let failed = FailedInstance { hosts, since_unix_ms: record.health_since_unix_ms, is_lost: true };
         service.failing.insert(registration.id.clone(), failed);
+    }
+
+    pub fn add_stop(&mut self, name: &str, unix_ms: i64) {
+        self.service(name).stop_unix_ms = Some(unix_ms);
     }
 
     pub fn add_losses(&mut self, name: &str, losses: &ServiceLosses) {
@@ -126,12 +138,15 @@ impl Services {
             service.withdrawn += 1;
         } else if is_starting && !is_failing {
             service.starting += 1;
+            // It may have taken over the ID of a process that worked.
+            service.add_period(record, since_unix_ms);
             service.failing_starts.extend((record.health() == Health::Critical).then_some(since_unix_ms));
         } else if is_failing {
             let failed = FailedInstance { hosts, since_unix_ms, is_lost };
             service.failing.insert(registration.id.clone(), failed);
         } else {
             service.routable += 1;
+            service.add_period(record, i64::MAX);
             service.warnings += usize::from(record.health() == Health::Warning);
             let covers = |services: &BTreeSet<String>| services.contains("") || services.contains(name);
             for host in hosts.iter().filter(|host| self.drains.get(*host).is_some_and(covers)) {
@@ -140,7 +155,7 @@ impl Services {
         }
     }
 
-    pub fn problems(&self) -> Vec<Problem> {
+    pub fn problems(&self, now_unix_ms: i64) -> Vec<Problem> {
         let down = self.hosts_down();
         let dead_host = |failed: &FailedInstance| {
             self.index.host_of(&failed.hosts).filter(|host| down.contains_key(host)).map(str::to_owned)
@@ -149,7 +164,7 @@ impl Services {
         let mut problems = Vec::new();
         for (name, service) in &self.services {
             problems.extend(service.repeated_failures.clone());
-            let Some(mut problem) = service.problem(name) else { continue };
+            let Some(mut problem) = service.problem(name, now_unix_ms) else { continue };
 
             let hosts: Option<BTreeSet<String>> = service.failing.values().map(dead_host).collect();
             problem.cause = hosts.and_then(|hosts| match hosts.len() {
@@ -209,8 +224,29 @@ impl Service {
         self.repeated_failures = self.repeated_failures.take().or_else(problem);
     }
 
+    fn add_period(&mut self, record: &InstanceRecord, end_unix_ms: i64) {
+        self.periods_unix_ms
+            .extend(first_pass_unix_ms(record).map(|start_unix_ms| start_unix_ms..=end_unix_ms));
+    }
+
+    /// Returns whether most instances have been failing since their start for longer than a rollout may
+    /// take, and fewer are routable than before.
+    fn has_failed_rollout(&self, now_unix_ms: i64) -> bool {
+        let overdue =
+            self.failing_starts.iter().filter(|since| now_unix_ms.saturating_sub(**since) >= ROLLOUT_MS);
+        let Some(first_unix_ms) = overdue.clone().min() else { return false };
+
+        // An old instance may be stopped some minutes before its successor registers.
+        let earliest_unix_ms = first_unix_ms.saturating_sub(PATIENCE_MS);
+        let working_at =
+            |unix_ms: &i64| self.periods_unix_ms.iter().filter(|period| period.contains(unix_ms)).count();
+        let ends = self.periods_unix_ms.iter().map(RangeInclusive::end);
+        let mut recent_ends = ends.filter(|end| (earliest_unix_ms..i64::MAX).contains(end));
+        overdue.count() > self.routable && recent_ends.any(|end| working_at(end) > self.routable)
+    }
+
     /// Returns the service's most urgent problem.
-    fn problem(&self, name: &str) -> Option<Problem> {
+    fn problem(&self, name: &str, now_unix_ms: i64) -> Option<Problem> {
         let Service { routable, warnings, starting, withdrawn, drained_failures, min_available, .. } = *self;
         if let Some(Protection { lost, instances, since_unix_ms, .. }) = self.protection {
             let predicate =
@@ -236,7 +272,16 @@ impl Service {
             && (has_failures || routable + starting + withdrawn < min_available)
         {
             (Code::ServiceBelowMinimum, format!("is below its minimum of {min_available}: {}", traffic()))
-        } else if has_failures {
+        } else if routable == 0 {
+            let predicate = "has had no instance that can receive traffic since the last one stopped";
+            return Problem::if_stopped(
+                Code::ServiceStopped,
+                name,
+                predicate,
+                self.stop_unix_ms?,
+                now_unix_ms,
+            );
+        } else if has_failures || self.has_failed_rollout(now_unix_ms) {
             (Code::ServiceDegraded, format!("is degraded: {}", traffic()))
         } else if warnings > 0 {
             (Code::ServiceDegraded, format!("has a warning on {warnings} of {instances} instances"))

@@ -22,6 +22,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use super::results::CheckResults;
 use super::schedule::{Check, Next, Schedule};
 use super::service::{Checker, TARGETS_MAX};
+use crate::metrics::Duties;
 use crate::node::LocalStore;
 use crate::peers::{Peers, Purpose};
 use crate::raft::{Leadership, View};
@@ -50,6 +51,7 @@ pub struct Leader {
     pub leadership: watch::Receiver<Leadership>,
     pub checker: Arc<Checker>,
     pub results: CheckResults,
+    pub duties: Duties,
 }
 
 /// A change of a service's instances.
@@ -95,6 +97,7 @@ impl Leader {
 
             // The next run rebuilds the schedule from the registry.
             *self.results.schedule() = Schedule::default();
+            self.duties.record("check remote instances", &result, RETRY_DELAY);
             if let Err(failure) = result {
                 tracing::debug!(%failure, "restarting health checks after an error");
                 tokio::time::sleep(RETRY_DELAY).await;

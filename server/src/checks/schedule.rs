@@ -383,7 +383,12 @@ impl Schedule {
         let limit_ms = u64::try_from(limit_s).unwrap_or_default() * 1_000;
         let critical_ms = instance.critical_since_ms.map_or(0, |since_ms| now_ms - since_ms);
         if limit_ms > 0 && critical_ms >= limit_ms && result.health() == Health::Critical {
-            return Next::Remove(DeregisterRequest { service, id, incarnation: check.incarnation });
+            return Next::Remove(DeregisterRequest {
+                service,
+                id,
+                incarnation: check.incarnation,
+                ..Default::default()
+            });
         }
 
         let new_health = result.health();

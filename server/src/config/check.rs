@@ -64,14 +64,12 @@ pub(super) fn build_config(flags: Flags, warnings: &mut Vec<String>) -> Result<C
         membership,
         compaction,
         auth,
-        watch_progress_notify_interval: match history.watch_progress_notify_interval {
-            Duration::ZERO => WATCH_PROGRESS_DEFAULT,
-            value => value,
-        },
+        watch_progress_notify_interval: progress_interval_or_default(history.watch_progress_notify_interval),
         corrupt_check_time: history.corrupt_check_time,
         warning_apply_duration: observability.warning_apply_duration,
         warning_unary_request_duration: observability.warning_unary_request_duration,
         job_metrics: observability.job_metrics,
+        temporary_names: observability.temporary_names.0,
         log,
         value_cache_bytes: member.value_cache_bytes,
         memory_locked: member.memory_mlock,
@@ -102,6 +100,11 @@ pub(super) fn build_config(flags: Flags, warnings: &mut Vec<String>) -> Result<C
         recovery: super::Recovery { revision_skip: clustering.revision_skip, wait: clustering.recovery_wait },
         initial,
     })
+}
+
+/// Returns the interval of progress notifications, where zero means the default as in etcd.
+fn progress_interval_or_default(interval: Duration) -> Duration {
+    if interval.is_zero() { WATCH_PROGRESS_DEFAULT } else { interval }
 }
 
 /// Returns the data directory, which defaults to `NAME.etcd` as in etcd.

@@ -108,10 +108,16 @@ pub(super) fn parse_namespace(text: &str) -> Result<String, String> {
     Ok(prefix)
 }
 
+#[derive(Clone, Debug)]
+pub(super) struct Prefixes(pub Vec<String>);
+
 /// Parses a comma-separated list of name prefixes, each with an optional trailing `*`.
+pub(super) fn parse_prefixes(text: &str) -> Result<Prefixes, String> {
+    Ok(Prefixes(split_list(text).map(|prefix| prefix.trim_end_matches('*').to_owned()).collect()))
+}
+
 pub(super) fn parse_names(text: &str) -> Result<Names, String> {
-    let prefixes: Vec<String> =
-        split_list(text).map(|prefix| prefix.trim_end_matches('*').to_owned()).collect();
+    let Prefixes(prefixes) = parse_prefixes(text)?;
     Ok(if prefixes.is_empty() { Names::AllUnlessAuthEnabled } else { Names::StartingWith(prefixes) })
 }
 

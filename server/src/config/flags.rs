@@ -13,7 +13,8 @@ use tenure_units::{parse_boolean, parse_bytes, parse_duration, parse_millisecond
 
 use super::checks::{CheckNetworks, parse_networks};
 use super::dns::{
-    Addresses, Domain, Names, parse_addresses, parse_datacenter, parse_domain, parse_names, parse_namespace,
+    Addresses, Domain, Names, Prefixes, parse_addresses, parse_datacenter, parse_domain, parse_names,
+    parse_namespace, parse_prefixes,
 };
 use super::go_syntax::Kind;
 use super::http::{Hosts, Origins, parse_hosts, parse_origins};
@@ -457,6 +458,10 @@ pub(super) struct ObservabilityFlags {
     /// created, the member only logs a warning (not in etcd).
     #[arg(long, value_name = "FILE", value_parser = parse_string)]
     pub health_socket: Option<String>,
+    /// Comma-separated prefixes of services and elections that may stop without a warning, such as those
+    /// of preview environments. Not in etcd.
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "PREFIXES", value_parser = parse_prefixes)]
+    pub temporary_names: Prefixes,
     #[command(flatten)]
     pub job_metrics: super::JobMetrics,
     /// Log level: debug, info, warn or error. panic and fatal are treated as error.

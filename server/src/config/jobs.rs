@@ -9,7 +9,7 @@ pub struct JobMetrics {
     #[arg(long, default_value = "200", value_name = "COUNT")]
     pub metrics_max_jobs: usize,
     /// Name scheduled jobs and the subjects of problems in the metrics, which need no login, even if
-    /// clients must authenticate.
+    /// clients must authenticate. Otherwise problems have aliases there, which `tenure doctor` explains.
     #[arg(long, default_value = "false", value_name = "BOOL", value_parser = parse_boolean, action = clap::ArgAction::Set)]
     pub metrics_protected_names: bool,
 }

@@ -31,7 +31,7 @@ pub fn type_of(key: &[u8]) -> Option<&'static str> {
         },
         InternalKey::ServicePolicy(_) => "tenure.v1.ServicePolicy",
         InternalKey::HostDrain => "tenure.v1.HostDrain",
-        InternalKey::FormerService(_) => return None,
+        InternalKey::FormerService(_) | InternalKey::Stop(_) => return None,
         InternalKey::Losses(_) => "tenure.v1.ServiceLosses",
         InternalKey::Departure(..) => "tenure.v1.InstanceRecord",
         InternalKey::Registry(role) => match role {

@@ -17,6 +17,7 @@ use super::error::Error;
 use super::leases::command;
 use super::read_index::ReadIndex;
 use super::writer::Writer;
+use crate::metrics::Duties;
 use crate::raft::{Consensus, View};
 use crate::runtime::clock::Clock;
 use ages::Ages;
@@ -67,6 +68,7 @@ pub struct Compactor {
     pub consensus: Consensus,
     /// Limit of the history of internal keys. The latest v2 events may use as much again.
     pub internal_bytes_max: u64,
+    pub duties: Duties,
 }
 
 impl Compactor {
@@ -187,12 +189,15 @@ impl Compactor {
     pub async fn compact(&self, scope: Scope, revision: Revision) -> Result<bool, Error> {
         let Some(operation) = self.operation(scope, revision) else { return Ok(false) };
 
-        match self.writer.write_internal(command(operation)).await {
-            Ok(_) => Ok(true),
-            // Another compaction was faster.
-            Err(Error::Refused(Refusal::Compacted)) => Ok(false),
-            Err(error) => Err(error),
-        }
+        let attempt = async {
+            match self.writer.write_internal(command(operation)).await {
+                Ok(_) => Ok(true),
+                // Another compaction was faster.
+                Err(Error::Refused(Refusal::Compacted)) => Ok(false),
+                Err(error) => Err(error),
+            }
+        };
+        self.duties.attempt("compact the history", "", attempt).await
     }
 
     fn operation(&self, scope: Scope, Revision(revision): Revision) -> Option<Operation> {

@@ -34,6 +34,7 @@ use sum::{Outcome, Window};
 
 use super::leases::command;
 use super::writer::Writer;
+use crate::metrics::Duties;
 use crate::peers::{Peers, Purpose};
 use crate::raft::{Consensus, View};
 
@@ -56,6 +57,7 @@ pub struct CorruptionCheck {
     pub writer: Writer,
     pub consensus: Consensus,
     pub peers: Peers,
+    pub duties: Duties,
 }
 
 /// Revision up to which each member agreed with this one. Discarded when the leadership ends.
@@ -85,7 +87,9 @@ impl CorruptionCheck {
                 if round % ROUNDS_PER_FULL_CHECK == 0 {
                     verified.clear();
                 }
-                if let Err(fatal) = self.compare_members(&mut verified).await {
+                let result = self.compare_members(&mut verified).await;
+                self.duties.record("compare the members' data", &result, interval);
+                if let Err(fatal) = result {
                     tracing::error!(%fatal, "cannot compute the checksum of the local history");
                 }
                 delay = interval;

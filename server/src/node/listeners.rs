@@ -5,6 +5,7 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use tenure_state::{Effect, Position};
 
+use super::api_conflicts::ApiConflicts;
 use super::forwarding::PendingProposals;
 use super::leases::SharedLessor;
 use super::members::MembershipTracker;
@@ -22,6 +23,7 @@ pub(super) struct ApplyListeners {
     pub pending: Arc<PendingProposals>,
     pub membership: MembershipTracker,
     pub peer_secret: PeerSecret,
+    pub api_conflicts: Arc<ApiConflicts>,
 }
 
 impl ApplyListeners {
@@ -46,6 +48,7 @@ impl ApplyListeners {
             membership: MembershipTracker::new(settings.member, view.clone(), peers.clone()),
             pending: pending.clone(),
             peer_secret,
+            api_conflicts: Arc::new(ApiConflicts::new(view.clone(), clock.clone())),
         })
     }
 }
@@ -58,6 +61,7 @@ impl ApplyListener for ApplyListeners {
             self.sweeper.on_effect(&effect);
             if let Effect::Changed(change) = &effect {
                 self.shared_lessor.meters.changes.record(change);
+                self.api_conflicts.on_change(change);
             }
             if matches!(effect, Effect::MembersChanged { .. }) {
                 self.membership.refresh();
@@ -78,6 +82,7 @@ impl ApplyListener for ApplyListeners {
         self.membership.refresh();
         self.peer_secret.refresh();
         self.sweeper.on_restored();
+        self.api_conflicts.on_restored();
         self.recorder.on_restored();
         self.watches.on_restored();
         self.pending.on_restored();

@@ -16,6 +16,7 @@ use tokio::sync::watch;
 
 use super::primitives::LocalStore;
 use super::watches::{Next, WatchStream};
+use crate::metrics::Duties;
 use crate::raft::Leadership;
 use crate::runtime::offload::{self, Lane, Large};
 use crate::runtime::simulation;
@@ -40,6 +41,8 @@ pub type ChangedKeys = Option<Vec<Key>>;
 
 pub type Recipes = &'static [Recipe];
 
+/// What the reconciler does, for the problem that reports its failure.
+const TASK: &str = "replace lost holders and instances";
 /// Prefix of the keys of the server's recipes.
 const PREFIX: &[u8] = b"/_tenure/";
 /// Maximum number of items reconciled at the same time.
@@ -62,6 +65,7 @@ pub struct Reconciler {
     pub store: LocalStore,
     pub leadership: watch::Receiver<Leadership>,
     pub recipes: Recipes,
+    pub duties: Duties,
 }
 
 /// An item to reconcile: the recipe's kind, and the string for `reconcile`.
@@ -137,7 +141,7 @@ impl Reconciler {
     async fn serve(&self) {
         let reconciler = self.clone();
         let scan = offload::run(Lane::Urgent, async move { reconciler.scan_and_watch().await });
-        let Some((stream, existing)) = scan.await else { return };
+        let Ok((stream, existing)) = self.duties.attempt(TASK, "", scan).await else { return };
 
         let mut queue = Large::new(WorkQueue { backlog: [existing].into(), ..WorkQueue::default() });
         let queue = queue.get_mut();
@@ -188,8 +192,8 @@ impl Reconciler {
     }
 
     /// Scans all recipe keys, and opens a watch for later changes. Returns the watch and the work
-    /// items for the scanned keys, or `None` on any error.
-    async fn scan_and_watch(&self) -> Option<(WatchStream, WorkItems)> {
+    /// items for the scanned keys.
+    async fn scan_and_watch(&self) -> Result<(WatchStream, WorkItems), String> {
         let (key, end) = ROOT.below(&[]);
         let mut pager = Pager::latest(RangeRequest {
             key: key.clone().into(),
@@ -199,7 +203,7 @@ impl Reconciler {
             ..RangeRequest::default()
         });
         let mut items = WorkItems::default();
-        while let Some(page) = pager.next(&self.store).await.ok()? {
+        while let Some(page) = pager.next(&self.store).await.map_err(|failure| failure.to_string())? {
             items.extend(page.iter().filter_map(|kv| Some((self.item_for_key(&kv.key)?, None))));
         }
 
@@ -207,8 +211,8 @@ impl Reconciler {
         let author = None;
         let stream = self.store.node.watches.open(author);
         let spec = WatchSpec::new(Interval::new(&key, &end), Revision(pager.revision() + 1));
-        stream.create(&spec).ok()?;
-        Some((stream, items))
+        stream.create(&spec).map_err(|error| format!("cannot watch their keys: {error:?}"))?;
+        Ok((stream, items))
     }
 
     fn items_for_delivery(&self, delivery: &Delivery) -> WorkItems {
@@ -264,14 +268,15 @@ impl Reconciler {
         let (kind, _) = item;
         let reconcile = self.recipes.iter().find(|recipe| recipe.kind == kind).map(|recipe| recipe.reconcile);
         let store = self.store.clone();
+        let duties = self.duties.clone();
 
         async move {
             // An item of an unknown kind needs no work, so it counts as done.
             let Some(reconcile) = reconcile else { return (item, true) };
 
             let (_, name) = &item;
-            let result = offload::run(Lane::Bulk, reconcile(store, name.clone(), keys)).await;
-            match result {
+            let attempt = offload::run(Lane::Bulk, reconcile(store, name.clone(), keys));
+            match duties.attempt(TASK, &format!("{kind}/{name}"), attempt).await {
                 Ok(()) => (item, true),
                 Err(failure) => {
                     tracing::debug!(kind, name, %failure, "reconciliation failed; retrying");

@@ -30,6 +30,7 @@ use super::error::Error;
 use super::history::{self, LargeChanges};
 use super::leases::command;
 use super::writer::Writer;
+use crate::metrics::Duties;
 use crate::raft::{Leadership, View};
 use crate::runtime::clock::Clock;
 use crate::runtime::offload;
@@ -107,7 +108,7 @@ impl Recorder {
         *self.0.backlog.lock() = Backlog::after(revision, self.unix_ms());
     }
 
-    pub(super) async fn run(self, writer: Writer, leadership: watch::Receiver<Leadership>) {
+    pub(super) async fn run(self, writer: Writer, leadership: watch::Receiver<Leadership>, duties: Duties) {
         // A proposal can wait for seconds, during which the rate limits must still be renewed.
         let renew = async {
             loop {
@@ -121,7 +122,9 @@ impl Recorder {
                 let is_leader = leadership.borrow().is_leader;
                 if !is_leader {
                     self.catch_up().await;
-                } else if let Err(error) = self.flush(&writer).await {
+                } else if let Err(error) =
+                    duties.attempt("record the event history", "", self.flush(&writer)).await
+                {
                     tracing::debug!(?error, "cannot record the event history; retrying");
                 }
                 tokio::time::sleep(INTERVAL).await;

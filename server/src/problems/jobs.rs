@@ -28,6 +28,9 @@ const PER_JOB: [(&str, &str); 5] = [
     ("tenure_job_last_duration_seconds", "Duration of the latest run; absent until it has a result."),
 ];
 
+/// Number of the first of these from which alerts follow.
+const ALERTING: usize = 2;
+
 pub struct JobMetrics {
     view: Arc<View>,
     pub names_max: usize,
@@ -70,20 +73,24 @@ impl JobMetrics {
         self.shows_protected_names || !(self.requires_certificates || self.view.auth_enabled())
     }
 
-    /// Renders these metrics with a registry of their own, so that a job's series end with it.
-    pub fn render(&self, jobs: &Jobs) -> String {
+    /// Renders these metrics with a registry of their own, so that a job's series end with it. Unless
+    /// `shows_names`, a job has only the series that raise its alerts.
+    pub fn render(&self, jobs: &Jobs, label: impl Fn(&str) -> Option<String>, shows_names: bool) -> String {
         let registry = Registry::default();
         let count = |name, help, value: u32| registry.gauge((name, help), &[]).set(value);
         count("tenure_jobs", "Scheduled jobs that have a recorded run.", jobs.total);
         count("tenure_jobs_overdue", "Jobs that have not started in time.", jobs.overdue);
         count("tenure_jobs_failed", "Jobs without a success since a failed or interrupted run.", jobs.failed);
 
-        if self.shows_names() {
-            jobs.troubled
-                .iter()
-                .chain(&jobs.healthy)
-                .take(self.names_max)
-                .for_each(|job| job.register(&registry));
+        let healthy = jobs.healthy.iter().filter(|_| shows_names);
+        let descriptors = if shows_names { &PER_JOB[..] } else { &PER_JOB[..ALERTING] };
+        for job in jobs.troubled.iter().chain(healthy).take(self.names_max) {
+            let Some(name) = label(&job.name) else { continue };
+            for (descriptor, value) in descriptors.iter().zip(job.values) {
+                if let Some(value) = value {
+                    registry.gauge(*descriptor, &[("name", &name)]).set(value);
+                }
+            }
         }
         registry.render()
     }
@@ -158,15 +165,6 @@ impl Job {
             run.finished_unix_ms.map(|end| seconds(end.saturating_sub(run.started_unix_ms).max(0))),
         ];
         Job { name: name.to_owned(), values }
-    }
-
-    fn register(&self, registry: &Registry) {
-        let name = label_value(&self.name);
-        for (descriptor, value) in PER_JOB.into_iter().zip(self.values) {
-            if let Some(value) = value {
-                registry.gauge(descriptor, &[("name", &name)]).set(value);
-            }
-        }
     }
 }
 

@@ -14,7 +14,7 @@ use super::cached::{Cached, Responses};
 use super::facts::FactMetrics;
 use super::protection::Protection;
 use crate::config::Config;
-use crate::metrics::Registry;
+use crate::metrics::{Duties, Registry};
 use crate::node::{Members, Node, Probed};
 use crate::peers::Peers;
 use crate::raft::Consensus;
@@ -36,6 +36,7 @@ pub struct Observer {
     peers: Peers,
     clock: Arc<dyn Clock>,
     registry: Arc<Registry>,
+    duties: Duties,
     probes: Cached<Probed>,
     state: Arc<Mutex<State>>,
     latest: parking_lot::Mutex<MemberFacts>,
@@ -81,6 +82,7 @@ impl Observer {
             peers: node.peers.clone(),
             clock: node.clock.clone(),
             registry,
+            duties: node.meters.duties.clone(),
             probes,
             state: Arc::new(Mutex::new(state)),
             latest: parking_lot::Mutex::default(),
@@ -123,7 +125,9 @@ impl Observer {
 
             let mut problems = this.forecast(&mut state, &facts);
             problems.extend(this.fault(&mut state, &facts));
+            problems.extend(this.failing_tasks());
             problems.extend(this.protection.problem());
+            problems.extend(this.protection.ignored_password());
             problems.extend(this.examine_links(&mut state, &responses));
             problems.extend(this.examine_clocks(&mut state, &responses));
 
@@ -191,6 +195,16 @@ impl Observer {
 
         let error = self.consensus.snapshot_error().map(|error| format!(" ({error})")).unwrap_or_default();
         Some(Problem::new(Code::MemberUnhealthy, &self.name, format!("reports: {fault}{error}")))
+    }
+
+    fn failing_tasks(&self) -> Option<Problem> {
+        let overdue = self.duties.overdue().into_iter();
+        let tasks: Vec<String> = overdue.map(|(task, reason)| format!("{task} ({reason})")).collect();
+
+        let leadership = *self.consensus.leadership().borrow();
+        let predicate = format!("leads, but cannot {}", tasks.join(", nor "));
+        (leadership.is_leader && !leadership.lost && !tasks.is_empty())
+            .then(|| Problem::new(Code::TaskFailing, &self.name, predicate))
     }
 
     fn examine_links(&self, state: &mut State, responses: &Responses<Probed>) -> Vec<Problem> {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tenure_problems::{Code, Problem};
 use tenure_proto::range::prefix_end;
 use tenure_recipes::ROOT;
@@ -20,6 +21,8 @@ pub struct Protection {
     /// The keys of the names that DNS exposes only while authentication is disabled. Empty if this
     /// member serves no DNS, or has `--dns-names`.
     unlisted: Vec<Interval>,
+    /// The variable whose new password is not that of `root`.
+    pub ignored_variable: Mutex<Option<String>>,
 }
 
 impl Protection {
@@ -38,6 +41,7 @@ impl Protection {
             readiness: node.readiness.clone(),
             auth_setting: config.auth.initial_setting().map(str::to_owned),
             unlisted,
+            ignored_variable: Mutex::default(),
         }
     }
 
@@ -46,6 +50,12 @@ impl Protection {
         let machine = self.view.machine();
         let mut keys = self.unlisted.iter().flat_map(|interval| machine.index().range(interval));
         !self.view.auth_enabled() && keys.any(|(_, history)| history.live().is_some())
+    }
+
+    pub fn ignored_password(&self) -> Option<Problem> {
+        let variable = self.ignored_variable.lock().clone().filter(|_| self.view.auth_enabled())?;
+        let predicate = format!("has a new password in {variable}, but root still has its former one");
+        Some(Problem::new(Code::PasswordIgnored, &self.name, predicate))
     }
 
     pub fn problem(&self) -> Option<Problem> {

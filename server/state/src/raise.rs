@@ -93,6 +93,15 @@ pub fn target(known: Revision, unix_ms: u64, skip: Skip) -> Target {
     }
 }
 
+/// Returns whether `revision` follows the clock, but a recovery at `unix_ms` could not exceed it by that.
+pub fn is_ahead_of_clock(revision: Revision, unix_ms: u64, skip: Skip) -> bool {
+    /// Time by which this clock may be behind the one that has raised the revision.
+    const SKEW_MS: u64 = 60_000;
+
+    let scale = if skip == Skip::Microseconds { skip } else { Skip::Clock };
+    revision.0 >= TICKS.start && !target(revision, unix_ms.saturating_add(SKEW_MS), scale).from_clock
+}
+
 /// Converts a time to ticks. Returns `None` if it is implausible.
 fn ticks(unix_ms: u64) -> Option<i64> {
     let ticks = unix_ms.checked_sub(TICKS_START_MS)?.checked_mul(100)?;

@@ -174,7 +174,12 @@ async fn instances_of_one_service_take_few_entries() {
         RegistryClient::new(crowd.channel(number)).register(request).await.unwrap();
     };
     let deregister = async |number: i64| {
-        let request = DeregisterRequest { service: NAME.into(), id: number.to_string(), incarnation: 1 };
+        let request = DeregisterRequest {
+            service: NAME.into(),
+            id: number.to_string(),
+            incarnation: 1,
+            ..Default::default()
+        };
         RegistryClient::new(crowd.channel(number)).deregister(request).await.unwrap();
     };
 

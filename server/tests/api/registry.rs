@@ -163,8 +163,12 @@ async fn watch_reports_instance_drain_loss_and_removal() {
     assert_eq!(lookup(&mut client, true).await, ["2"]);
     mirror.wait_until("it is removed", |mirror| mirror.health("1").is_none()).await;
 
-    let deregistered =
-        client.deregister(DeregisterRequest { service: SERVICE.into(), id: "2".into(), incarnation: 1 });
+    let deregistered = client.deregister(DeregisterRequest {
+        service: SERVICE.into(),
+        id: "2".into(),
+        incarnation: 1,
+        ..Default::default()
+    });
     assert_eq!(
         deregistered.await.unwrap().into_inner().outcome(),
         deregister_response::Outcome::Deregistered
@@ -480,8 +484,12 @@ async fn projections_track_instances_across_leader_failure() {
     assert_eq!(read_prefix(endpoint_b, "/skydns/").await.len(), 1);
     assert_eq!(lookup(&mut client_b, true).await, ["1"]);
 
-    let deregistered =
-        client_b.deregister(DeregisterRequest { service: SERVICE.into(), id: "1".into(), incarnation: 0 });
+    let deregistered = client_b.deregister(DeregisterRequest {
+        service: SERVICE.into(),
+        id: "1".into(),
+        incarnation: 0,
+        ..Default::default()
+    });
     deregistered.await.unwrap();
     assert_eq!(read_prefix(endpoint_a, "services/").await, []);
 }

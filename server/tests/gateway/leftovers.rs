@@ -111,7 +111,7 @@ fn etcd_lock_without_lease_leaves_nothing() {
 }
 
 #[test]
-fn restarts_and_drains_of_an_instance_leave_two_leases() {
+fn restarts_and_drains_of_an_instance_share_their_leases() {
     let member = Member::start();
     for incarnation in 1..=ROUNDS {
         let endpoints = json!([{"host": "127.0.0.1", "port": 80}]);
@@ -125,7 +125,7 @@ fn restarts_and_drains_of_an_instance_leave_two_leases() {
         member.call("/v1/registry/set-instance", &drain);
         member.call("/v1/registry/deregister", &instance);
     }
-    assert_eq!(member.leases(), 2, "only the tombstone and the departure have a lease");
+    assert_eq!(member.leases(), 4, "only the tombstone, the departure, the stop and the DNS name have a lease");
 }
 
 #[test]

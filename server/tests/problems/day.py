@@ -20,21 +20,28 @@ from stage import MIB, ROOT, Stage, fetch, post, wait_for
 STAGED_ELSEWHERE = {
     "auth-disabled",
     "dns-empty",
+    "election-api-conflict",
     "election-degraded",
     "election-dns-collision",
+    "election-stopped",
     "even-voters",
     "foreign-cluster",
     "legacy-login",
+    "lock-api-conflict",
     "member-lagging",
     "member-unstarted",
     "mixed-versions",
     "old-backup",
     "outdated-sync-key",
+    "password-ignored",
+    "revision-ahead",
     "service-dns-collision",
+    "service-stopped",
     "shared-node",
     "slow-disk",
     "stale-initial-cluster",
     "stale-peer-urls",
+    "task-failing",
     "unreclaimed-space",
 }
 #: The feature level of the earlier release, which cannot return once the cluster has passed it.
@@ -64,7 +71,7 @@ def harmless_events(stage: Stage) -> dict[str, str]:
     stage.stop("single", "host-0")
     stage.register("single", "host-0")
     stage.expect()
-    stage.stop("single", "host-0")
+    stage.tenure("deregister single host-0")
 
     # Scaling, and a drained reboot.
     for number in range(9):

@@ -60,7 +60,7 @@ const fn resource(name: &'static str, codes: &'static [Code], runbook: &'static 
     Alert { name, codes, runbook, needs_leader: false, ..GENERAL }
 }
 
-const SPECIFIC: [Alert; 13] = [
+const SPECIFIC: [Alert; 15] = [
     // These stay listed after the last failure, so any wait could start the alert after the repair.
     Alert {
         codes: &[Code::ElectionUnstable, Code::ServiceUnstable, Code::MemberUnstable, Code::LegacyLogin],
@@ -73,6 +73,15 @@ const SPECIFIC: [Alert; 13] = [
     named("MembersDown", &[Code::MemberUnreachable], "3m", "a-member-is-down"),
     named("ApplyBehind", &[Code::MemberLagging], "5m", "requests-are-slow"),
     named("ElectionsWithoutLeader", &[Code::ElectionVacant], "1m", "an-election-has-no-leader"),
+    // These are problems only after two minutes.
+    named(
+        "WorkStopped",
+        &[Code::ElectionStopped, Code::ServiceStopped],
+        "0m",
+        "an-election-or-service-has-stopped",
+    ),
+    // These stay listed after their cause has ended.
+    named("ApiConflict", &[Code::LockApiConflict, Code::ElectionApiConflict], "0m", "check-a-cluster"),
     // A replica's restart must not page.
     named("ElectionsDegraded", &[Code::ElectionDegraded], "10m", "an-election-cannot-fail-over"),
     named("ServicesProtected", &[Code::ServiceProtected], "1m", "instances-are-lost"),

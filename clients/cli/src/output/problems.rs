@@ -41,6 +41,7 @@ pub fn to_json(problem: &Problem) -> Value {
         "severity": problem.severity,
         "kind": problem.kind,
         "name": problem.name,
+        "alias": Some(&problem.alias).filter(|alias| !alias.is_empty()),
         "problem": problem.message,
         "remedy": problem.remedy,
         "sinceUnixMs": (problem.since_unix_ms != 0).then_some(problem.since_unix_ms),

@@ -79,7 +79,7 @@ fn check_ends_a_command_that_ignores_its_owner() {
     fs::write(&health, "").unwrap();
 
     // The command stops working at the signal, but does not exit.
-    let check = format!("--check 'exec:test -e {} || exit 2' --every 50ms", health.display());
+    let check = format!("--check 'exec:test -e {}' --every 50ms", health.display());
     let script = format!(r#"trap "rm {}" TERM; echo works >&2; while :; do sleep 1; done"#, health.display());
     let (leader, log) = start(&member, &format!("elect db --value here {check} -- sh -c '{script}'"));
     wait_for_line(&log, "works");
@@ -125,8 +125,7 @@ fn check_publishes_the_value_and_ends_the_term_of_a_hung_leader() {
     let render = || member.ok(&format!("render --dry-run {0}={0}.out", template.display()));
 
     // More failures than the limit are no failure before the first pass.
-    let check =
-        format!("--check 'exec:echo >> {0}.runs; test -e {0} || exit 2' --every 50ms", health.display());
+    let check = format!("--check 'exec:echo >> {0}.runs; test -e {0}' --every 50ms", health.display());
     let (leader, _log) = start(
         &member,
         &format!(
@@ -157,7 +156,7 @@ fn leader_that_drains_in_a_handover_has_not_failed() {
 
     // At the signal, the command fails its check and finishes a request.
     let (health, request_name) = (health.display(), request.display());
-    let check = format!("'exec:test -e {health} || (echo >> {}; exit 2)' --every 50ms", runs.display());
+    let check = format!("'exec:test -e {health} || (echo >> {}; exit 1)' --every 50ms", runs.display());
     let script = format!(
         r#"trap "rm {health}" TERM; echo works >&2; while test -e {request_name}; do sleep 0.1; done"#
     );
@@ -204,7 +203,7 @@ fn check_counts_failures_while_the_value_cannot_be_published() {
     let health = home.path().join("health");
 
     // The check passes only once.
-    let check = format!("--check 'exec:rm {} || exit 2' --every 50ms", health.display());
+    let check = format!("--check 'exec:rm {}' --every 50ms", health.display());
     let (_leader, log) = start(&member, &format!("elect db --ttl 10m {check} -- sleep 1000"));
     wait_for_line(&log, "leading db");
     member.server.stop();

@@ -1,6 +1,7 @@
 import java.time.Duration;
 import org.example.tenure.Held;
 import org.example.tenure.Job;
+import org.example.tenure.Service;
 import org.example.tenure.Tenure;
 
 /** Uses each recipe once. Run it with {@code java -cp JAR Tour.java [ENDPOINTS]}. */
@@ -23,8 +24,9 @@ public final class Tour {
       System.out.println("leading for at least " + term.remaining());
     }
 
-    db.service("web").host("10.0.0.7").port(8080).register();
-    db.resolve("web").pick().ifPresent(System.out::println);
+    // The instance is registered while the task runs. An exception records it as failed.
+    Service web = db.service("web").host("10.0.0.7").port(8080);
+    web.run(instance -> db.resolve("web").pick().ifPresent(System.out::println));
 
     db.close(Duration.ofSeconds(20));
   }

@@ -2,6 +2,7 @@
 
 import { now } from "../clock.js";
 import { join, type Latch, waitAny } from "../latch.js";
+import { typeOf } from "../text.js";
 import * as validate from "../validate.js";
 
 export interface CheckOptions {
@@ -69,10 +70,6 @@ export class Check {
     if (outcome === undefined) controller.abort();
     return outcome ?? { failure: `no response in ${this.#timeoutMs} ms` };
   }
-}
-
-function typeOf(error: unknown): string {
-  return error instanceof Error ? error.constructor.name : typeof error;
 }
 
 /** Returns why the result of a check is a failure, or an empty text. */

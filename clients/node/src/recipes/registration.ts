@@ -9,7 +9,7 @@ import { isOutage, LostError, RefusedError, UnavailableError } from "../errors.j
 import { IDENTITY } from "../holder/identity.js";
 import { BRIEFLY_MS } from "../holder/session.js";
 import { isStopped, join, Latch, signalOf, type Stops, stopsOf, throwIfStopped, waitAny } from "../latch.js";
-import { shorten } from "../text.js";
+import { shorten, typeOf } from "../text.js";
 import * as validate from "../validate.js";
 import { defaultHost, isLocal } from "./advertise.js";
 import { Check, type CheckOptions } from "./check.js";
@@ -80,6 +80,7 @@ export class Registration implements AsyncDisposable {
   /** The reason that was last reported since the instance was registered. */
   #reported = "";
   #removal: Promise<void> | undefined;
+  #ending: { failure?: string } = {};
 
   /** @internal */
   constructor(cluster: Cluster, service: string, options: RegisterOptions) {
@@ -164,6 +165,21 @@ export class Registration implements AsyncDisposable {
     await keepAlive(this.end());
   }
 
+  /** @internal Calls `work`, and deregisters. Its error is a failure, unless something has asked it to stop. */
+  async run<T>(work: (instance: Registration) => T | PromiseLike<T>): Promise<T> {
+    try {
+      return await work(this);
+    } catch (error) {
+      const isCancelled = error instanceof Error && error.name === "AbortError";
+      if (!isCancelled && !this.#cluster.closing.isSet) {
+        this.#ending = { failure: shorten(`the work threw ${typeOf(error)}`) };
+      }
+      throw error;
+    } finally {
+      await this.deregister();
+    }
+  }
+
   /** @internal Deregisters without keeping the process alive. */
   async end(): Promise<void> {
     await join(this.#remove(), [], ATTEMPT_MS + BRIEFLY_MS);
@@ -177,7 +193,8 @@ export class Registration implements AsyncDisposable {
     this.#ended.set(new LostError(`instance ${this.id} was deregistered`));
     if (!this.#mayExist) return;
 
-    this.#removal ??= this.#cluster.call("/v1/registry/deregister", this.#identity, { isRelease: true }).then(
+    const request = { ...this.#identity, ...this.#ending };
+    this.#removal ??= this.#cluster.call("/v1/registry/deregister", request, { isRelease: true }).then(
       () => {},
       (error: unknown) => this.#cluster.settings.warn(`instance ${this.id} is left to expire`, error),
     );

@@ -7,6 +7,7 @@ import functools
 import inspect
 import math
 import os
+import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, cast
@@ -75,7 +76,8 @@ class Client:
         self._client._scopes.reopen()
         return self
 
-    def __exit__(self, *_error: object) -> None:
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        self._client._scopes.note_error(error)
         if self._client._scopes.shutdown.begun.reason:
             self.shutdown(math.inf)
         else:
@@ -243,6 +245,8 @@ def _can_wait() -> bool:
 def _close_at_exit() -> None:
     """Release what the clients of this process hold, so that nobody has to wait for it to expire."""
     running = set(threading.enumerate()) - {threading.current_thread()}
+    # An interactive interpreter also keeps errors that it has survived.
+    uncaught = None if hasattr(sys, "ps1") else getattr(sys, "last_exc", None)
 
     async def close_all() -> None:
         # Daemon threads keep the rest of a grace period.
@@ -252,6 +256,8 @@ def _close_at_exit() -> None:
 
         _loop.exiting.set("exiting")
         scopes = [scope for scope in _scope.live.copy() if scope.cluster.loop is asyncio.get_running_loop()]
+        for scope in scopes:
+            scope.note_error(uncaught)
         for session in [session for scope in scopes for session in scope.sessions]:
             for acquisition in session.acquisitions:
                 # Only daemon threads can still run code under a grant.
@@ -348,8 +354,8 @@ class Registered:
     def __enter__(self) -> Registered:
         return self.register()
 
-    def __exit__(self, *_error: object) -> None:
-        run(self._registered.__aexit__())
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        run(self._registered.__aexit__(kind, error, trace))
 
 
 class Resolver:

@@ -101,7 +101,8 @@ class Client:
         self._scopes.reopen()
         return self
 
-    async def __aexit__(self, *_error: object) -> None:
+    async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        self._scopes.note_error(error)
         if self._scopes.shutdown.begun.reason:
             await self.shutdown(math.inf)
         else:

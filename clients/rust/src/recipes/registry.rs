@@ -261,6 +261,7 @@ impl Instance {
             changed: Notify::new(),
             stopped: watch::Sender::new(false),
             was_removed: AtomicBool::new(false),
+            ending: Mutex::default(),
             may_be_anothers: AtomicBool::new(first.is_err() && !self.takeover),
             failure: Mutex::default(),
             has_new_failure: Notify::new(),
@@ -280,14 +281,20 @@ impl Instance {
 }
 
 /// A registered instance. Others can find it for as long as this value exists. If it is dropped
-/// without [`Registered::deregister`], the instance counts as lost after its TTL.
+/// without [`Registered::deregister`], the instance counts as lost after its TTL. If a panic drops it, the
+/// instance is removed as failed.
 pub struct Registered {
     shared: Arc<Shared>,
 }
 
 impl Drop for Registered {
     fn drop(&mut self) {
-        self.shared.stopped.send_replace(true);
+        let was_stopped = self.shared.stopped.send_replace(true);
+        if std::thread::panicking() && !was_stopped {
+            self.shared.ending.lock().failure = "the work panicked".to_owned();
+            // If the panic ends the process first, the instance is lost, which is a failure too.
+            self.shared.client.pool().spawn(self.shared.clone().close().map(drop));
+        }
     }
 }
 
@@ -303,6 +310,8 @@ struct Shared {
     stopped: watch::Sender<bool>,
     /// Someone else has deregistered the instance.
     was_removed: AtomicBool,
+    /// What the deregistration says about the work.
+    ending: Mutex<DeregisterRequest>,
     /// The instance is not registered yet, and another process may have its id.
     may_be_anothers: AtomicBool,
     /// The reason that was last logged since the instance was registered.
@@ -408,6 +417,12 @@ impl Registered {
         self.shared.was_removed.load(Ordering::Relaxed)
     }
 
+    /// Declares that the work is complete, so that the service is not reported as stopped after the
+    /// deregistration.
+    pub fn finish(&self) {
+        self.shared.ending.lock().finished = true;
+    }
+
     /// Removes the instance from the registry at once.
     pub async fn deregister(self) -> Result<(), Error> {
         self.withdraw().await
@@ -430,7 +445,7 @@ impl Resource for Shared {
 
         let (service, id) = self.desired.lock().identity();
         let incarnation = self.desired.lock().registration.incarnation;
-        let request = DeregisterRequest { service, id, incarnation };
+        let request = DeregisterRequest { service, id, incarnation, ..self.ending.lock().clone() };
         let send = |channel, request| async move { registry(channel).deregister(request).await };
         Box::pin(async move { self.client.call(Retry::Stateless, request, send).await.map(drop) })
     }

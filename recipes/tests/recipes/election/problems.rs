@@ -1,6 +1,6 @@
 //! The problems of elections over time: each way to have no working leader, and each harmless one.
 
-use tenure_problems::Code::{self, ElectionDegraded, ElectionUnstable, ElectionVacant};
+use tenure_problems::Code::{self, ElectionDegraded, ElectionStopped, ElectionUnstable, ElectionVacant};
 use tenure_problems::{Examination, Problem, Refusals};
 use tenure_proto::internal::RefusedCandidate;
 use tenure_proto::tenure::v1::*;
@@ -104,10 +104,10 @@ fn long_pause_is_a_problem_counted_from_the_first_candidate() {
     fixture.stand("a", 1);
     fixture.withdraw("a", 1);
     fixture.set_policy(ElectionPolicy { settle_s: 100, ..Default::default() });
-    assert_eq!(codes_after(&fixture, 600), []);
+    assert_eq!(codes_after(&fixture, 600), [ElectionStopped]);
 
     fixture.stand("a", 1);
-    assert_eq!(codes_after(&fixture, 44), []);
+    assert_eq!(codes_after(&fixture, 44), [ElectionStopped]);
     assert_eq!(codes_after(&fixture, 1), [ElectionVacant]);
 }
 
@@ -337,4 +337,30 @@ fn accepting_a_loss_is_not_advised_after_a_restore() {
     assert!(advises_it());
     fixture.store.restore();
     assert!(!advises_it());
+}
+
+#[test]
+fn orderly_end_is_a_warning_from_two_minutes_to_a_day_unless_the_work_has_finished() {
+    for finished in [false, true] {
+        let fixture = election();
+        fixture.stand("a", 1);
+        fixture.resign_as(ElectionResignRequest { finished, stand_again: false, ..resignation(&fixture) });
+
+        assert_eq!(codes_after(&fixture, 119), []);
+        assert_eq!(codes_after(&fixture, 1) == [ElectionStopped], !finished);
+        assert_eq!(codes_after(&fixture, 86_400 - 120), []);
+    }
+}
+
+#[test]
+fn stop_of_a_leader_that_was_never_ready_counts_only_after_one_that_has_worked() {
+    let fixture = election();
+    for (proclaims_when_ready, expected) in
+        [(true, &[][..]), (false, &[ElectionStopped]), (true, &[ElectionStopped])]
+    {
+        fixture.stand_as(CampaignRequest { proclaims_when_ready, ..campaign("a", 1) });
+        assert_eq!(codes_after(&fixture, 10), []);
+        fixture.withdraw("a", 1);
+        assert_eq!(codes_after(&fixture, 120), expected);
+    }
 }

@@ -50,7 +50,12 @@ fn life_of_one_instance_ignores_the_others() {
         assert_eq!(fixture.lookup()["x"].health(), Health::Lost);
 
         let registry = fixture.registry.clone();
-        let request = DeregisterRequest { service: SERVICE.into(), id: "x".into(), incarnation: 1 };
+        let request = DeregisterRequest {
+            service: SERVICE.into(),
+            id: "x".into(),
+            incarnation: 1,
+            ..Default::default()
+        };
         costs.push(store.keys_read_by(|| {
             run(async move { registry.deregister(request).await.unwrap() });
             fixture.tasks.settle()

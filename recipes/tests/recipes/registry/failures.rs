@@ -27,7 +27,8 @@ const NOT_REGISTERED: heartbeat_result::Outcome = heartbeat_result::Outcome::Not
 
 fn deregister(fixture: &mut Fixture, id: &str, incarnation: i64) -> deregister_response::Outcome {
     let registry = fixture.registry.clone();
-    let request = DeregisterRequest { service: SERVICE.into(), id: id.into(), incarnation };
+    let request =
+        DeregisterRequest { service: SERVICE.into(), id: id.into(), incarnation, ..Default::default() };
     let reply = run(async move { registry.deregister(request).await.unwrap() });
     fixture.tasks.settle();
     reply.outcome()
@@ -301,7 +302,8 @@ fn compacted_watch_resets_and_sends_snapshot() {
 
 fn deregister_without_settling(fixture: &Fixture, id: &str) {
     let registry = fixture.registry.clone();
-    let request = DeregisterRequest { service: SERVICE.into(), id: id.into(), incarnation: 0 };
+    let request =
+        DeregisterRequest { service: SERVICE.into(), id: id.into(), incarnation: 0, ..Default::default() };
     run(async move { registry.deregister(request).await.unwrap() });
 }
 

@@ -94,7 +94,12 @@ impl Call {
                 let health = Health::try_from(rng.below(5) as i32).unwrap();
                 Call::Heartbeat(heartbeat(&id, incarnation, health))
             }
-            13..15 => Call::Deregister(DeregisterRequest { service, id, incarnation: rng.below(4) as i64 }),
+            13..15 => Call::Deregister(DeregisterRequest {
+                service,
+                id,
+                incarnation: rng.below(4) as i64,
+                ..Default::default()
+            }),
             15..19 => {
                 let end = [End::StayOut, End::Return, End::Deregister][rng.below(3) as usize];
                 let change = match rng.below(6) {

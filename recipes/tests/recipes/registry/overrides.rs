@@ -15,7 +15,8 @@ fn drain(end: End, persistent: bool) -> Change {
 
 fn deregister(fixture: &mut Fixture, incarnation: i64) {
     let registry = fixture.registry.clone();
-    let request = DeregisterRequest { service: SERVICE.into(), id: "0".into(), incarnation };
+    let request =
+        DeregisterRequest { service: SERVICE.into(), id: "0".into(), incarnation, ..Default::default() };
     run(async move { registry.deregister(request).await.unwrap() });
     fixture.tasks.settle();
 }

@@ -25,7 +25,11 @@ fn all_keys(fixture: &Fixture) -> Vec<KeyValue> {
 }
 
 fn codes(fixture: &Fixture) -> Vec<Code> {
-    let mut examination = Examination::new(0);
+    codes_at(fixture, 0)
+}
+
+pub fn codes_at(fixture: &Fixture, unix_ms: i64) -> Vec<Code> {
+    let mut examination = Examination::new(unix_ms);
     for kv in all_keys(fixture) {
         examination.add_key(&kv.key, || Some(kv.value));
     }
@@ -54,7 +58,8 @@ fn lease_count(fixture: &Fixture) -> usize {
 
 fn stop(fixture: &Fixture, id: &str) {
     let registry = fixture.registry.clone();
-    let request = DeregisterRequest { service: SERVICE.into(), id: id.into(), incarnation: 1 };
+    let request =
+        DeregisterRequest { service: SERVICE.into(), id: id.into(), incarnation: 1, ..Default::default() };
     run(async move { registry.deregister(request).await.unwrap() });
 }
 
@@ -443,7 +448,8 @@ fn restart_that_is_stopped_before_it_passes_keeps_the_failure() {
         ..Default::default()
     });
     let registry = fixture.registry.clone();
-    let request = DeregisterRequest { service: SERVICE.into(), id: "0".into(), incarnation: 2 };
+    let request =
+        DeregisterRequest { service: SERVICE.into(), id: "0".into(), incarnation: 2, ..Default::default() };
     run(async move { registry.deregister(request).await.unwrap() });
     assert_eq!(codes(&fixture), [Code::ServiceDown]);
 }

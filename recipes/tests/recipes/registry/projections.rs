@@ -46,7 +46,8 @@ fn set_policy(fixture: &Fixture, service: &str, projections: &[Projection]) -> R
 }
 
 fn deregister(fixture: &mut Fixture, id: &str) {
-    let request = DeregisterRequest { service: SERVICE.into(), id: id.into(), incarnation: 0 };
+    let request =
+        DeregisterRequest { service: SERVICE.into(), id: id.into(), incarnation: 0, ..Default::default() };
     let registry = fixture.registry.clone();
     run(async move { registry.deregister(request).await.unwrap() });
     fixture.tasks.settle();

@@ -102,7 +102,12 @@ fn registration_during_cleanup_keeps_service_listed() {
         let mut fixture = Fixture::new();
         fixture.populate(1);
         let registry = fixture.registry.clone();
-        let last = DeregisterRequest { service: SERVICE.into(), id: "0".into(), incarnation: 0 };
+        let last = DeregisterRequest {
+            service: SERVICE.into(),
+            id: "0".into(),
+            incarnation: 0,
+            ..Default::default()
+        };
         run(async move { registry.deregister(last).await.unwrap() });
 
         for reconciler_first in [true, false] {
@@ -126,8 +131,12 @@ fn registration_during_cleanup_keeps_service_listed() {
                     let request =
                         RegisterRequest { registration: Some(instance("1", 1)), ..Default::default() };
                     registry.register(request).await.unwrap();
-                    let request =
-                        DeregisterRequest { service: SERVICE.into(), id: "1".into(), incarnation: 0 };
+                    let request = DeregisterRequest {
+                        service: SERVICE.into(),
+                        id: "1".into(),
+                        incarnation: 0,
+                        ..Default::default()
+                    };
                     registry.deregister(request).await.unwrap();
                 } else {
                     registry.run_check(SERVICE, ServiceCheck::Emptied).await.unwrap();

@@ -198,7 +198,7 @@ pub async fn restart_instance(context: Context) {
     let ids = context.record().pool_ids.clone();
     for (host, id) in ids {
         let is_former = context.record().instance_on(POOL, host) != id;
-        let request = DeregisterRequest { service: POOL.into(), id, incarnation: 0 };
+        let request = DeregisterRequest { service: POOL.into(), id, incarnation: 0, ..Default::default() };
         while is_former && context.client.admin().deregister(request.clone()).await.is_err() {
             context.pause(200).await;
         }

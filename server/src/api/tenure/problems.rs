@@ -8,7 +8,7 @@ use tenure_problems::{Kind, Problem, members};
 use tenure_proto::internal::{Author, Claims};
 use tenure_proto::tenure::v1::retire_request::Subject;
 use tenure_proto::tenure::v1::{
-    ListProblemsRequest, ListProblemsResponse, MemberStatus, MemberStatusRequest, RetireRequest,
+    self, ListProblemsRequest, ListProblemsResponse, MemberStatus, MemberStatusRequest, RetireRequest,
     RetireResponse,
 };
 use tenure_recipes::{Reason, Refusal, job};
@@ -116,7 +116,8 @@ fn select(report: &Report, view: &View, author: &Author, has_explained: bool) ->
         if let Some(cause) = problem.cause.as_ref().filter(|_| sees_hosts) {
             problem.predicate = format!("{}, because {cause}", problem.predicate);
         }
-        problem.to_message()
+        let alias = report.alias(problem.code.kind(), &problem.name).unwrap_or_default();
+        v1::Problem { alias, ..problem.to_message() }
     };
 
     let mut shown = report.problems().into_iter().filter(is_shown);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use parking_lot::Mutex;
 use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{ExpiredLease, LeaseCheckpoint, LeaseExpire, LeaseRemaining};
@@ -20,6 +21,8 @@ use crate::raft::{Consensus, View};
 use crate::runtime::bulk;
 use crate::runtime::clock::Clock;
 
+/// What this task does, for the problem that reports its failure.
+const TASK: &str = "expire leases";
 /// Maximum number of expired leases per log entry. Large enough to be fast, small enough to let
 /// other entries pass in between.
 const EXPIRIES_PER_ENTRY: usize = 500;
@@ -145,8 +148,9 @@ pub async fn run_expiry(leases: Leases, consensus: Consensus, peers: Peers) {
         // A new term needs new lease timers.
         if leases.shared_lessor.lessor.lock().term() != Some(current.term) {
             leases.shared_lessor.demote();
-            let is_promoted = promote(&leases, &consensus, &peers, current.term).await;
-            if !is_promoted {
+            let promotion = promote(&leases, &consensus, &peers, current.term);
+            let promotion = promotion.map(|is_promoted| is_promoted.ok_or("the leadership is not confirmed"));
+            if leases.shared_lessor.meters.duties.attempt(TASK, "timers", promotion).await.is_err() {
                 // Either the leadership is lost, which the next iteration will notice, or a retry
                 // may succeed.
                 tokio::time::sleep(RETRY_DELAY).await;
@@ -295,8 +299,8 @@ async fn remove_expired(leases: &Leases, term: u64, expired: Vec<(LeaseId, u64)>
 
     let entries = expired.iter().map(|(id, epoch)| ExpiredLease { id: id.0, epoch: *epoch }).collect();
     let operation = Operation::LeaseExpire(LeaseExpire { term, leases: entries });
-    let result = leases.writer.write_as_leader(command(operation)).await;
-    match result {
+    let write = leases.writer.write_as_leader(command(operation));
+    match leases.shared_lessor.meters.duties.attempt(TASK, "", write).await {
         Ok(written) => {
             if let Response::LeasesExpired { removed } = written.response {
                 tracing::debug!(removed, "removed expired leases");

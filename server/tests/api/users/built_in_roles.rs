@@ -90,11 +90,10 @@ async fn role_that_an_earlier_release_stored_under_such_a_name_gains_nothing() {
 #[tokio::test]
 async fn operator_cannot_skip_a_lock_delay_by_killing_its_lease() {
     let server = start_with_operator().await;
-    let root = User::login(&server, "root").await;
     call(&server, "app", "/v1/locks/policy", &json!({"name": "a", "set": {"delay_s": 60}}));
-    let session = root.open_session().await;
-    root.acquire("a", session).await.unwrap();
-    assert!(call(&server, "root", "/v3/lease/revoke", &json!({"ID": session}))["header"].is_object());
+    let session = call(&server, "root", "/v1/sessions/open", &json!({"ttl": 5}))["session"]["id"].take();
+    let request = json!({"locks": [{"name": "a"}], "session_id": session, "owner_id": "o"});
+    assert_eq!(call(&server, "root", "/v1/locks/acquire", &request)["outcome"], "GRANTED");
 
     let key = crate::api::caller::base64("/_tenure/lock/a/delay");
     let lease = eventually("the lock delay", TIMEOUT, || {

@@ -92,7 +92,7 @@ impl Doctor {
 
         match self.output.format {
             Format::Table => {
-                output::print_line(&format_report(&overview, &findings, &others, &listed.incomplete))?;
+                output::print_line(&format_report(&overview, &findings, &others, &listed))?;
                 if listed.is_restricted {
                     output::print_line("only what this user may read was examined")?;
                 }
@@ -206,16 +206,12 @@ pub async fn find_splits(endpoints: &Endpoints, addresses: &[String]) -> Vec<Str
     splits.into_iter().map(|split| split.problem).collect()
 }
 
-fn format_report(
-    overview: &Overview,
-    findings: &[Finding],
-    others: &[Finding],
-    incomplete: &[String],
-) -> String {
+fn format_report(overview: &Overview, findings: &[Finding], others: &[Finding], listed: &Listed) -> String {
     let verdict = verdict::describe(overview).iter().map(|line| escape(line)).collect::<Vec<_>>().join("\n");
     let mut paragraphs = text::paragraphs(findings.iter().chain(others));
-    if !incomplete.is_empty() {
-        paragraphs.push(text::gaps(incomplete));
+    paragraphs.extend(text::aliases(&listed.problems));
+    if !listed.incomplete.is_empty() {
+        paragraphs.push(text::gaps(&listed.incomplete));
     }
     if findings.is_empty() && !others.is_empty() {
         paragraphs.push("these problems change the exit code only with --strict".to_owned());

@@ -33,8 +33,8 @@ Without --wait, the candidate outlasts outages, a full quota and a missing permi
 reached the cluster, it gives up after one --ttl, and at once if its first login is refused.
 
 With --check, the value is published when the check first passes. After three consecutive failures
-from then on, the command is stopped and the term ends as failed. HTTP status 429 and a script's exit
-code 1 are only warnings, so end a script with `|| exit 2`.
+from then on, the command is stopped and the term ends as failed. A script fails with any exit code
+but 0. HTTP status 429 is only a warning, and so is exit code 1 with nagios:SCRIPT.
 
 Among equal priorities, the candidate with the greatest rank wins. --rank-command runs while the
 candidate waits: every third of --ttl, and twice per second during a vacancy. If it fails, prints no
@@ -118,19 +118,28 @@ struct Progress {
     exit_code: Cell<Option<Result<u8, Failure>>>,
 }
 
+/// How a term has ended, with a note for the history.
+enum Ending {
+    Finished,
+    Stopped(String),
+    Failed(String),
+}
+
 impl Progress {
-    /// Returns the note for a term whose command has this result, and whether the term has failed.
-    fn ending(&self, result: &Result<u8, Failure>) -> Option<(String, bool)> {
+    /// Returns the end of a term whose command has this result, or `None` if there is nothing to record.
+    fn ending(&self, result: &Result<u8, Failure>) -> Option<Ending> {
         match result {
-            _ if self.is_unhealthy.get() => Some((UNHEALTHY.to_owned(), true)),
-            Ok(0) => self.is_stopping.get().then(|| ("the command was stopped".to_owned(), false)),
+            _ if self.is_unhealthy.get() => Some(Ending::Failed(UNHEALTHY.to_owned())),
+            Ok(0) if self.is_stopping.get() => Some(Ending::Stopped("the command was stopped".to_owned())),
+            Ok(0) => (!self.is_handing_over.get() && !signals::has_arrived()).then_some(Ending::Finished),
             Ok(code) => {
                 // A command that SIGHUP, SIGINT or SIGTERM has ended was stopped on purpose too.
                 let is_intended =
                     self.is_stopping.get() || self.is_handing_over.get() || matches!(code, 129 | 130 | 143);
-                Some((format!("the command exited with code {code}"), !is_intended))
+                let note = format!("the command exited with code {code}");
+                Some(if is_intended { Ending::Stopped(note) } else { Ending::Failed(note) })
             }
-            Err(failure) => failure.ending_note().map(|note| (note.to_owned(), true)),
+            Err(failure) => failure.ending_note().map(|note| Ending::Failed(note.to_owned())),
         }
     }
 }
@@ -222,10 +231,11 @@ impl Elect {
             progress.exit_code.set(Some(result));
             if progress.is_handing_over.get() && !progress.is_stopping.get() && has_no_successor(&term).await
             {
-                ending = Some(("the command was stopped for a transfer that has failed".to_owned(), true));
+                ending =
+                    Some(Ending::Failed("the command was stopped for a transfer that has failed".to_owned()));
             }
-            if let Some((note, failed)) = ending {
-                resign(&term, note, failed).await;
+            if let Some(ending) = ending {
+                resign(&term, ending).await;
             }
         };
 
@@ -320,15 +330,18 @@ async fn has_no_successor(term: &Term) -> bool {
     matches!(state, Ok(Ok(state)) if state.candidates.is_empty())
 }
 
-/// Has the term end with a note for the history. During an outage, only that of a failure is kept.
-async fn resign(term: &Term, note: String, failed: bool) {
-    if failed {
-        return term.fail(note);
-    }
+/// Records how the term has ended. During an outage, only a failure is kept.
+async fn resign(term: &Term, ending: Ending) {
+    let (note, finished) = match ending {
+        Ending::Finished => (String::new(), true),
+        Ending::Stopped(note) => (note, false),
+        Ending::Failed(note) => return term.fail(note),
+    };
     let request = ElectionResignRequest {
         name: term.name().to_owned(),
         token: term.token(),
         note,
+        finished,
         ..Default::default()
     };
     let _ = tokio::time::timeout(NOTE_TIMEOUT, term.session().client().admin().resign(request)).await;

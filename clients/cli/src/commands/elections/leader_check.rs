@@ -18,7 +18,7 @@ const STARTING_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Args)]
 #[command(
-    mut_arg("check", |arg| arg.help("Health check of the leader: a URL, http:/PATH, https:/PATH, tcp, grpc, grpc:SERVICE or exec:SCRIPT")),
+    mut_arg("check", |arg| arg.help("Health check of the leader: a URL, http:/PATH, https:/PATH, tcp, grpc, grpc:SERVICE, exec:SCRIPT or nagios:SCRIPT")),
     mut_arg("every", |arg| arg.help("Interval between health checks [default: 5s]")),
     mut_arg("check_failures", |arg| arg.help("Number of consecutive failed checks that end the term [default: 3]"))
 )]

@@ -36,7 +36,8 @@ impl Deregister {
 
         let text = format!("deregistered instance {} of service {}", self.id, self.service);
         // Incarnation 0 matches any incarnation, and also discards the ID's saved overrides.
-        let request = DeregisterRequest { service: self.service, id: self.id, incarnation: 0 };
+        let request =
+            DeregisterRequest { service: self.service, id: self.id, incarnation: 0, ..Default::default() };
         client.admin().deregister(request).await?;
         print_line(&text)
     }

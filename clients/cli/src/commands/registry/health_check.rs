@@ -44,7 +44,7 @@ const LOG_INTERVAL: Duration = Duration::from_mins(1);
 #[derive(Args)]
 pub struct Checks {
     /// Health check to pass before receiving traffic: a URL, http:/PATH, https:/PATH, tcp, grpc,
-    /// grpc:SERVICE or exec:SCRIPT
+    /// grpc:SERVICE, exec:SCRIPT or nagios:SCRIPT
     #[arg(long, value_name = "CHECK", value_parser = parse_check)]
     check: Option<Check>,
     /// Interval between health checks; a starting instance is checked sooner [default: 5s, with
@@ -80,21 +80,28 @@ pub struct RequestFlags {
 #[derive(Clone, Debug, PartialEq)]
 enum Check {
     Probe(Box<HealthCheck>),
-    /// Exit code 0 passes, and 1 is a warning, as in Consul.
+    /// Exit code 0 passes.
     Exec {
         script: String,
+        /// The health for exit code 1, which is a warning for Nagios and Consul.
+        after_one: Health,
     },
 }
 
 fn parse_check(text: &str) -> Result<Check, String> {
-    match text.strip_prefix("exec:") {
-        Some(script) if script.trim().is_empty() => Err("expected a script after exec:".to_owned()),
-        Some(script) => Ok(Check::Exec { script: script.to_owned() }),
-        None => match tenure_health::parse(text) {
-            Ok(check) => Ok(Check::Probe(check.into())),
-            Err(reason) => Err(format!("{reason}; for a script, use exec:SCRIPT")),
-        },
+    let (kind, script, after_one) = match text.split_once(':') {
+        Some((kind @ "exec", script)) => (kind, script, Health::Critical),
+        Some((kind @ "nagios", script)) => (kind, script, Health::Warning),
+        _ => {
+            let check = tenure_health::parse(text).map(|check| Check::Probe(check.into()));
+            return check.map_err(|reason| format!("{reason}; for a script, use exec:SCRIPT"));
+        }
+    };
+
+    if script.trim().is_empty() {
+        return Err(format!("expected a script after {kind}:"));
     }
+    Ok(Check::Exec { script: script.to_owned(), after_one })
 }
 
 impl RequestFlags {
@@ -246,10 +253,12 @@ impl LocalCheck {
                 // Unlike a check that members run, a local check may connect to any address.
                 tenure_health::probe(probe, &self.host, self.port, timeout, |_| true).await
             }
-            Check::Exec { script } => match tokio::time::timeout(timeout, run_script(script)).await {
-                Ok(result) => result.unwrap_or_else(Verdict::critical),
-                Err(_) => Verdict::timed_out(timeout),
-            },
+            Check::Exec { script, after_one } => {
+                match tokio::time::timeout(timeout, run_script(script, *after_one)).await {
+                    Ok(result) => result.unwrap_or_else(Verdict::critical),
+                    Err(_) => Verdict::timed_out(timeout),
+                }
+            }
         }
     }
 }
@@ -332,7 +341,7 @@ impl LoggedCheck {
 
 /// Runs a health check script and interprets its exit code. Processes that it leaves in the
 /// background are killed.
-async fn run_script(script: &str) -> io::Result<Verdict> {
+async fn run_script(script: &str, after_one: Health) -> io::Result<Verdict> {
     let (reader, writer) = io::pipe()?;
     let mut command = Command::new("/bin/sh");
     command.args(["-c", SCRIPT, script]).stdin(Stdio::null()).stdout(writer).process_group(0);
@@ -349,7 +358,7 @@ async fn run_script(script: &str) -> io::Result<Verdict> {
             0 => return Ok(Verdict::critical("the script was killed")),
             count => text.extend_from_slice(&chunk[..count]),
         }
-        if let Some(verdict) = script_verdict(&String::from_utf8_lossy(&text)) {
+        if let Some(verdict) = script_verdict(&String::from_utf8_lossy(&text), after_one) {
             return Ok(verdict);
         }
 
@@ -359,7 +368,7 @@ async fn run_script(script: &str) -> io::Result<Verdict> {
 }
 
 /// Interprets the output of [`SCRIPT`], or returns `None` if the exit code has not arrived yet.
-fn script_verdict(output: &str) -> Option<Verdict> {
+fn script_verdict(output: &str, after_one: Health) -> Option<Verdict> {
     let (printed, rest) = output.split_once(EXIT_MARKER)?;
     let (code, _) = rest.split_once(EXIT_MARKER)?;
     let last_line = printed.trim_end().lines().last().unwrap_or_default();
@@ -367,7 +376,7 @@ fn script_verdict(output: &str) -> Option<Verdict> {
 
     Some(match code {
         "0" => Verdict::PASSING,
-        "1" => Verdict { health: Health::Warning, ..Verdict::critical(reason) },
+        "1" => Verdict { health: after_one, ..Verdict::critical(reason) },
         _ => Verdict::critical(reason),
     })
 }
@@ -381,7 +390,10 @@ mod tests {
     #[test]
     fn documented_check_syntax_parses() {
         assert_matches!(parse_check("tcp"), Ok(Check::Probe(_)));
-        assert_eq!(parse_check("exec:a: b"), Ok(Check::Exec { script: "a: b".into() }));
+        assert_eq!(
+            parse_check("exec:a: b"),
+            Ok(Check::Exec { script: "a: b".into(), after_one: Health::Critical })
+        );
         for invalid in ["", "http", "http:healthz", "tcp:80", "exec:", "exec: ", "ping"] {
             assert!(parse_check(invalid).is_err(), "{invalid}");
         }
@@ -399,8 +411,21 @@ mod tests {
 
     #[tokio::test]
     async fn script_exit_code_and_output_set_the_health() {
-        let verdict = async |script: &str| run_script(script).await.unwrap();
+        let verdict = async |script: &str| run_script(script, Health::Warning).await.unwrap();
         assert_eq!(verdict("exit 0").await, Verdict::PASSING);
+        for (text, health) in [
+            ("exec:exit 1", Health::Critical),
+            ("nagios:exit 1", Health::Warning),
+            ("nagios:exit 3", Health::Critical),
+        ] {
+            let check = LocalCheck {
+                check: parse_check(text).unwrap(),
+                host: String::new(),
+                port: 0,
+                times: CheckTimes::default(),
+            };
+            assert_eq!(check.run().await.health, health, "{text}");
+        }
         let warning = Verdict { health: Health::Warning, ..Verdict::critical("disk 91 %") };
         assert_eq!(verdict("echo checking; echo 'disk 91 %' >&2; exit 1").await, warning);
         assert_eq!(verdict("sleep 600 & exit 0").await, Verdict::PASSING);

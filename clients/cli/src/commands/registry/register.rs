@@ -46,8 +46,8 @@ the command starts at once, and the registration is retried until it succeeds.
 Without a command, keeps a service that already runs registered until tenure is stopped.
 
 With --check, the instance receives traffic after the first passing check, until three consecutive
-checks fail. For HTTP, status 2xx passes and 429 is a warning. For a script, exit code 0 passes and
-1 is a warning.
+checks fail. For HTTP, status 2xx passes and 429 is a warning. A script passes with exit code 0;
+with nagios:SCRIPT, 1 is a warning.
 
 With --remote, registers an external instance, such as a managed database, until `tenure
 deregister`, and exits. The members run the health check, which is the same for all remote instances
@@ -139,6 +139,9 @@ impl Register {
         let leave = async {
             if let Ok(code @ 1..) = result {
                 let _ = tokio::time::timeout(WITHDRAW_TIMEOUT, instances.report_failure(code)).await;
+            }
+            if matches!(result, Ok(0)) && !signals::has_arrived() {
+                instances.finish(|_| true);
             }
             instances.withdraw(|_| true).await
         };

@@ -143,7 +143,7 @@ fn script_that_only_warns_of_a_dead_server_takes_it_out_of_traffic() {
     let listener = TcpListener::bind("127.0.0.2:0").unwrap();
 
     // The script passes once, and then exits with 1.
-    let daemon = publish(&registry, listener.local_addr().unwrap().port(), "exec:mkdir passed");
+    let daemon = publish(&registry, listener.local_addr().unwrap().port(), "nagios:mkdir passed");
     registry.wait_for("web", "health", "warning");
     drop(listener);
     daemon.wait_for_log("no longer accepts connections");

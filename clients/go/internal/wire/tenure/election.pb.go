@@ -1033,6 +1033,8 @@ type ElectionTerm struct {
 	StoppingUnixMs int64 `protobuf:"varint,17,opt,name=stopping_unix_ms,json=stoppingUnixMs,proto3" json:"stopping_unix_ms,omitempty"`
 	// The revision at which the election last returned after a week without a leader; 0 if it never did.
 	ReturnedRevision int64 `protobuf:"varint,18,opt,name=returned_revision,json=returnedRevision,proto3" json:"returned_revision,omitempty"`
+	// A leader has worked and not finished, so a long vacancy after this term is a problem.
+	ExpectsSuccessor bool `protobuf:"varint,19,opt,name=expects_successor,json=expectsSuccessor,proto3" json:"expects_successor,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -1191,6 +1193,13 @@ func (x *ElectionTerm) GetReturnedRevision() int64 {
 		return x.ReturnedRevision
 	}
 	return 0
+}
+
+func (x *ElectionTerm) GetExpectsSuccessor() bool {
+	if x != nil {
+		return x.ExpectsSuccessor
+	}
+	return false
 }
 
 type FinalRank struct {
@@ -2099,7 +2108,9 @@ type ElectionResignRequest struct {
 	Closing bool `protobuf:"varint,7,opt,name=closing,proto3" json:"closing,omitempty"`
 	// The leader's work has failed, so the term ends even if its successor is gone. A vacancy after
 	// it is a problem, and so are repeated failures.
-	Failed        bool `protobuf:"varint,8,opt,name=failed,proto3" json:"failed,omitempty"`
+	Failed bool `protobuf:"varint,8,opt,name=failed,proto3" json:"failed,omitempty"`
+	// The work is complete, so a vacancy after it is no problem.
+	Finished      bool `protobuf:"varint,9,opt,name=finished,proto3" json:"finished,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2186,6 +2197,13 @@ func (x *ElectionResignRequest) GetClosing() bool {
 func (x *ElectionResignRequest) GetFailed() bool {
 	if x != nil {
 		return x.Failed
+	}
+	return false
+}
+
+func (x *ElectionResignRequest) GetFinished() bool {
+	if x != nil {
+		return x.Finished
 	}
 	return false
 }
@@ -4404,7 +4422,7 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\vended_epoch\x18\x01 \x01(\x03R\n" +
 	"endedEpoch\x12\x1d\n" +
 	"\n" +
-	"cluster_id\x18\x02 \x01(\x04R\tclusterId\"\x81\x06\n" +
+	"cluster_id\x18\x02 \x01(\x04R\tclusterId\"\xae\x06\n" +
 	"\fElectionTerm\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x03R\x05epoch\x12\x14\n" +
 	"\x05token\x18\x02 \x01(\x03R\x05token\x12:\n" +
@@ -4426,7 +4444,8 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"finalRanks\x12\x1a\n" +
 	"\bstopping\x18\x10 \x01(\bR\bstopping\x12(\n" +
 	"\x10stopping_unix_ms\x18\x11 \x01(\x03R\x0estoppingUnixMs\x12+\n" +
-	"\x11returned_revision\x18\x12 \x01(\x03R\x10returnedRevision\"_\n" +
+	"\x11returned_revision\x18\x12 \x01(\x03R\x10returnedRevision\x12+\n" +
+	"\x11expects_successor\x18\x13 \x01(\bR\x10expectsSuccessor\"_\n" +
 	"\x03End\x12\v\n" +
 	"\aRUNNING\x10\x00\x12\f\n" +
 	"\bRESIGNED\x10\x01\x12\x0f\n" +
@@ -4570,7 +4589,7 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"PROCLAIMED\x10\x01\x12\x0e\n" +
 	"\n" +
 	"SUPERSEDED\x10\x02\x12\x0f\n" +
-	"\vNOT_CURRENT\x10\x03\"\xfd\x01\n" +
+	"\vNOT_CURRENT\x10\x03\"\x99\x02\n" +
 	"\x15ElectionResignRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05token\x18\x02 \x01(\x03R\x05token\x12!\n" +
@@ -4580,7 +4599,8 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"standAgain\x12\x12\n" +
 	"\x04note\x18\x06 \x01(\tR\x04note\x12\x18\n" +
 	"\aclosing\x18\a \x01(\bR\aclosing\x12\x16\n" +
-	"\x06failed\x18\b \x01(\bR\x06failed\"\xbc\x02\n" +
+	"\x06failed\x18\b \x01(\bR\x06failed\x12\x1a\n" +
+	"\bfinished\x18\t \x01(\bR\bfinished\"\xbc\x02\n" +
 	"\x16ElectionResignResponse\x12B\n" +
 	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\x12Q\n" +
 	"\aoutcome\x18\x02 \x01(\x0e27.tenure.client.tenure.v1.ElectionResignResponse.OutcomeR\aoutcome\x129\n" +

@@ -1361,7 +1361,12 @@ type DeregisterRequest struct {
 	Id      string                 `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
 	// Remove this incarnation or an earlier one only; 0: any, for operators. 0 also discards the id's
 	// drain, maintenance and weight.
-	Incarnation   int64 `protobuf:"varint,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
+	Incarnation int64 `protobuf:"varint,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
+	// Why the process's work has failed, such as the type of an exception. Unless the instance is drained
+	// or in maintenance, it then counts as failed. Every reader of the service sees this; at most 1,024 bytes.
+	Failure string `protobuf:"bytes,4,opt,name=failure,proto3" json:"failure,omitempty"`
+	// The work is complete, so the service is not expected to go on. Any other process has only stopped.
+	Finished      bool `protobuf:"varint,5,opt,name=finished,proto3" json:"finished,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1415,6 +1420,20 @@ func (x *DeregisterRequest) GetIncarnation() int64 {
 		return x.Incarnation
 	}
 	return 0
+}
+
+func (x *DeregisterRequest) GetFailure() string {
+	if x != nil {
+		return x.Failure
+	}
+	return ""
+}
+
+func (x *DeregisterRequest) GetFinished() bool {
+	if x != nil {
+		return x.Finished
+	}
+	return false
 }
 
 type DeregisterResponse struct {
@@ -4743,11 +4762,13 @@ const file_tenure_v1_registry_proto_rawDesc = "" +
 	"\x05ALIVE\x10\x01\x12\x12\n" +
 	"\x0eNOT_REGISTERED\x10\x02\x12\x0e\n" +
 	"\n" +
-	"SUPERSEDED\x10\x03\"_\n" +
+	"SUPERSEDED\x10\x03\"\x95\x01\n" +
 	"\x11DeregisterRequest\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12 \n" +
-	"\vincarnation\x18\x03 \x01(\x03R\vincarnation\"\xe5\x01\n" +
+	"\vincarnation\x18\x03 \x01(\x03R\vincarnation\x12\x18\n" +
+	"\afailure\x18\x04 \x01(\tR\afailure\x12\x1a\n" +
+	"\bfinished\x18\x05 \x01(\bR\bfinished\"\xe5\x01\n" +
 	"\x12DeregisterResponse\x12B\n" +
 	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\x12M\n" +
 	"\aoutcome\x18\x02 \x01(\x0e23.tenure.client.tenure.v1.DeregisterResponse.OutcomeR\aoutcome\"<\n" +

@@ -9,7 +9,7 @@ import weakref
 from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Coroutine
 from typing import Any
 
-from .. import _clock
+from .. import _clock, _failures
 from .._callbacks import log, on_loop
 from .._connection.cluster import Cluster
 from .._connection.options import Options
@@ -57,6 +57,8 @@ class Scope:
         self.closed = Latch()
         #: The call that closed it has returned, so the application's next call gets a new scope.
         self.is_retired = False
+        #: The note about the error with which the application ends, for the instances that closing removes.
+        self.failure = ""
         #: Includes lost sessions under which code still runs.
         self.sessions: set[HolderSession] = set()
         #: The calls that deregister instances, each with the client that it keeps alive.
@@ -118,6 +120,11 @@ class Scope:
             self.closed.set("the client was closed")
             self._closing = self.cluster.loop.create_task(self._close(caller, hurry))
         return asyncio.shield(self._closing)
+
+    def note_error(self, error: BaseException | None) -> None:
+        """Record the error with which the application ends, unless it was asked to stop before."""
+        if not self.closed.reason and not self.shutdown.begun.reason:
+            self.failure = _failures.describe(error)
 
     def close_soon(self) -> None:
         """Start closing from any thread."""
@@ -241,6 +248,11 @@ class Scopes:
         """Make the client usable at once, even if it is still closing. A shutdown is final."""
         if not self.shutdown.begun.reason:
             self._forget(lambda scope: bool(scope.closed.reason))
+
+    def note_error(self, error: BaseException | None) -> None:
+        """Record the error that is about to close the client, from any thread."""
+        for scope in self._by_loop.copy().values():
+            scope.note_error(error)
 
     async def close(self, caller: object) -> None:
         """Close all scopes, and wait for that of the running event loop."""

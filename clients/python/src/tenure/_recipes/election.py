@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from .. import _clock
+from .. import _clock, _failures
 from .._callbacks import log
 from .._clock import Duration
 from .._connection.backoff import Backoff, despite_outage
@@ -281,13 +281,6 @@ class Retry:
             warn(text)
 
 
-def _is_failure(error: BaseException) -> bool:
-    if isinstance(error, SystemExit):
-        return error.code not in (None, 0)
-    # A group that contains a cancellation is not an `Exception`.
-    return isinstance(error, Exception) or any(map(_is_failure, getattr(error, "exceptions", ())))
-
-
 class Term(Held):
     """A term that this process leads."""
 
@@ -455,9 +448,8 @@ class _Campaign(Acquisition):
         if was_asked_to_stop or not self.remaining:
             has_resigned_unasked = self._stopping.reason == _RESIGNED and not self.is_running
             self.was_stopped = not has_resigned_unasked
-        elif _is_failure(error):
-            # The error's text may contain secrets.
-            self.failure = f"the work raised {type(error).__name__}"
+        elif failure := _failures.describe(error):
+            self.failure = failure
 
     async def _stand(self, give_up: float) -> list[Message]:
         while True:

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any
 
-from .. import _clock
+from .. import _clock, _failures
 from .._callbacks import log, on_loop
 from .._clock import Duration
 from .._connection.backoff import Backoff
@@ -233,24 +233,29 @@ class Registered:
 
     async def deregister(self) -> None:
         """Remove the instance at once."""
+        await self._leave(self._scopes.current().failure)
+
+    async def _leave(self, failure: str) -> None:
         if self._process != os.getpid():
             return
 
         # The call would also remove the instance of an earlier process that still has the ID.
         may_be_anothers = self._is_pending and bool(self._id) and not self._takeover
-        removal = self._remove()
+        removal = self._remove(failure)
         if may_be_anothers:
             removal.close()
         else:
             await removal
 
-    def _remove(self) -> Coroutine[Any, Any, Message]:
+    def _remove(self, failure: str = "") -> Coroutine[Any, Any, Message]:
         """Stop the heartbeats now, and return the call that removes this incarnation."""
         self._stop_tasks()
         self._process = 0
         self._drain = None
         self._scopes.current().cleanups.pop(self.deregister, None)
         request = {name: self._registration[name] for name in ("service", "id", "incarnation")}
+        if failure:
+            request["failure"] = failure
         return self._scopes.current().cluster.call("/v1/registry/deregister", request)
 
     def _stop_tasks(self) -> None:
@@ -262,8 +267,8 @@ class Registered:
     async def __aenter__(self) -> Registered:
         return await self.register()
 
-    async def __aexit__(self, *_error: object) -> None:
-        await best_effort(self.deregister())
+    async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        await best_effort(self._leave("" if self._scopes.shutdown.begun.reason else _failures.describe(error)))
 
     @property
     def _reported_health(self) -> str:

@@ -1,8 +1,6 @@
 //! Keeps the target's revisions above the source's revision and v2 index, because applications use
 //! both as fencing tokens.
 
-use std::future::IntoFuture;
-
 use tenure_client::Error;
 use tenure_client::proto::tenure::v1::RaiseRevisionRequest;
 use tonic::Code;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use tenure_problems::{Kind, Severity, shell_word};
+use tenure_problems::{Code, Kind, Severity, shell_word};
 use tenure_proto::tenure::v1::{Problem, ProblemLimits};
 use tenure_state::Revision;
 use tenure_state::raise::{self, Skip};
@@ -11,9 +11,6 @@ use tenure_state::raise::{self, Skip};
 use super::overview::{Absence, Cause, Cluster, Member, State};
 use super::verdict;
 use crate::duration::{self, now_unix_ms};
-
-/// Time by which this host's clock may be behind the one that raised the revision.
-const CLOCK_SKEW_MS: u64 = 60_000;
 
 /// The remedy for members that run, but do not reach each other.
 pub const CHECK_LINKS: &str = "check that no firewall blocks the peer ports, that the peer URLs are right, and \
@@ -127,7 +124,9 @@ pub fn run(cluster: &Cluster, listed: Vec<Finding>) -> Vec<Finding> {
     findings.extend(missing_members(cluster).filter(|_| cluster.state != State::Replaced));
     findings.extend(listed);
     findings.extend(held_level(cluster));
-    findings.extend(revision_ahead(cluster, now_unix_ms().unsigned_abs()));
+    if findings.iter().all(|finding| finding.code != Code::RevisionAhead.as_str()) {
+        findings.extend(revision_ahead(cluster, now_unix_ms().unsigned_abs()));
+    }
     findings.extend(missing_health(cluster));
     findings
 }
@@ -218,23 +217,13 @@ fn missing_members(cluster: &Cluster) -> impl Iterator<Item = Finding> {
     })
 }
 
-/// Reports a revision that the next recovery could not exceed with the help of the clock.
+/// Reports a revision that is ahead of this host's clock. The members miss that while theirs are ahead too.
 fn revision_ahead(cluster: &Cluster, now_ms: u64) -> Option<Finding> {
     let revisions = cluster.reports().filter_map(|(_, report)| Some(report.status.header.as_ref()?.revision));
-    let revision = revisions.max().filter(|revision| *revision >= raise::TICKS.start)?;
-    let target = raise::target(Revision(revision), now_ms + CLOCK_SKEW_MS, Skip::Clock);
-
-    (!target.from_clock).then(|| {
-        warning(
-            "revision-ahead",
-            format!(
-                "the revision {revision} is ahead of the clock that a recovery uses, so fencing tokens could \
-                 repeat after the next recovery"
-            ),
-            "check the clocks of this host and of the members; if they are right, see \"Revisions and \
-             fencing tokens\" in docs/operations/recovery.md",
-        )
-    })
+    let revision = revisions
+        .max()
+        .filter(|revision| raise::is_ahead_of_clock(Revision(*revision), now_ms, Skip::Clock))?;
+    Some(tenure_problems::revision_ahead(revision).to_message().into())
 }
 
 /// Reports the members whose `--max-feature-level` keeps the cluster below the level they support.

@@ -190,7 +190,8 @@ fn obstacles(member: &Member) -> impl Iterator<Item = Problem> {
 }
 
 fn is_of_member_rules(problem: &Problem) -> bool {
-    Code::parse(&problem.code).is_some_and(|code| members::CODES.contains(&code))
+    Code::parse(&problem.code)
+        .is_some_and(|code| members::CODES.contains(&code) || code == Code::RevisionAhead)
 }
 
 fn unchecked(problem: String) -> Finding {

@@ -1,6 +1,9 @@
 //! Formats findings for a reader: causes before their effects, and one paragraph for each code.
 
+use std::collections::BTreeSet;
+
 use tenure_problems::Severity;
+use tenure_proto::tenure::v1::Problem;
 
 use super::checks::{Finding, is_of_cluster};
 use crate::duration::format_age;
@@ -48,6 +51,14 @@ pub fn gaps(incomplete: &[String]) -> String {
         escape(&format!("incomplete: {subjects}{separator}{}", same[0].1))
     });
     lines.collect::<Vec<_>>().join("\n")
+}
+
+/// Returns a paragraph that leads from each alias in the alerts to its subject, if there are any.
+pub fn aliases(problems: &[Problem]) -> Option<String> {
+    let hidden = problems.iter().filter(|problem| !problem.alias.is_empty());
+    let lines: BTreeSet<String> =
+        hidden.map(|problem| escape(&format!("  {} is {}", problem.alias, problem.name))).collect();
+    (!lines.is_empty()).then(|| format!("names in alerts:\n{}", Vec::from_iter(lines).join("\n")))
 }
 
 /// Joins names, and only counts those beyond the limit.

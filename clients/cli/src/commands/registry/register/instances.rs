@@ -120,6 +120,14 @@ impl Instances {
         join_all(reports).await;
     }
 
+    /// Declares that the selected instances are no longer needed, unless they are leaving already.
+    pub fn finish(&self, is_selected: impl Fn(&Name) -> bool) {
+        let entries = self.entries.borrow();
+        let selected =
+            entries.iter().filter(|(name, entry)| is_selected(name) && entry.state != State::Leaving);
+        selected.for_each(|(_, entry)| entry.registered.finish());
+    }
+
     /// Deregisters the selected instances. Can be repeated after a failure or a cancellation.
     pub async fn withdraw(&self, is_selected: impl Fn(&Name) -> bool) -> Result<(), Error> {
         self.unanswered.borrow_mut().retain(|name, _| !is_selected(name));

@@ -201,10 +201,12 @@ impl<'a> Keeper<'a> {
         }
 
         // Instances leave only after all that may replace them are registered.
-        if failures.is_empty()
-            && let Err(error) = self.instances.withdraw(|name| !self.listed.contains_key(name)).await
-        {
-            failures.push(("deregister the removed instances".to_owned(), error.into()));
+        if failures.is_empty() {
+            let is_removed = |name: &Name| !self.listed.contains_key(name);
+            self.instances.finish(is_removed);
+            if let Err(error) = self.instances.withdraw(is_removed).await {
+                failures.push(("deregister the removed instances".to_owned(), error.into()));
+            }
         }
         failures
     }

@@ -33,6 +33,7 @@ public final class Registration implements AutoCloseable {
   private volatile boolean isPending = true;
   private volatile boolean hasOwnId;
   private volatile @Nullable TenureException failure;
+  private volatile @Nullable Throwable workError;
   private volatile Status declared;
   private volatile Status checked = new Status(Health.PASSING, "");
   private volatile @Nullable Json drain;
@@ -93,9 +94,15 @@ public final class Registration implements AutoCloseable {
     if (!stop() || (isPending && !hasOwnId && !takeover)) {
       return;
     }
+    // The error's text may contain secrets.
+    Json request = identity.copy();
+    Throwable error = workError;
+    if (error != null) {
+      request.with("failure", "the work threw " + error.getClass().getName());
+    }
     try {
       cluster.send(
-          new Call("/v1/registry/deregister", identity).stateless().urgent(),
+          new Call("/v1/registry/deregister", request).stateless().urgent(),
           Limit.after(Math.min(cluster.timeout, Cluster.ATTEMPT_SECONDS + 1)));
     } catch (TenureException e) {
       Log.warning("cannot deregister " + this + ": " + e.getMessage());
@@ -131,6 +138,13 @@ public final class Registration implements AutoCloseable {
     Threads.start(this::keepAlive);
     if (check != null) {
       Threads.start(() -> check.run(life, this::onVerdict));
+    }
+  }
+
+  /** Has {@link #close} record a failure, unless the client is closing. */
+  void recordFailure(Throwable error) {
+    if (drain == null) {
+      workError = error;
     }
   }
 

@@ -5,10 +5,17 @@ import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.concurrent.Callable;
+import java.util.concurrent.CancellationException;
 import org.jspecify.annotations.Nullable;
 
 /** A builder for this process's instance of a service. */
 public final class Service {
+  /** Code that runs while an instance is registered. */
+  @FunctionalInterface
+  public interface Work<E extends Exception> {
+    void run(Registration instance) throws E, InterruptedException;
+  }
+
   private final Cluster cluster;
   private final Registry registry;
   private final Json endpoint = new Json();
@@ -103,6 +110,28 @@ public final class Service {
             Objects.requireNonNull(check, "check"),
             Arguments.positiveSeconds("the interval", every));
     return this;
+  }
+
+  /**
+   * Keeps the instance registered while {@code work} runs on this thread. If that throws, the
+   * instance is recorded as failed, unless it was interrupted or cancelled, or the client is closing.
+   */
+  public <E extends Exception> void run(Work<E> work) throws E, InterruptedException {
+    Objects.requireNonNull(work, "work");
+    try (Registration instance = register()) {
+      try {
+        work.run(instance);
+      } catch (Exception | Error e) {
+        boolean wasStopped =
+            e instanceof InterruptedException
+                || e instanceof CancellationException
+                || Thread.currentThread().isInterrupted();
+        if (!wasStopped) {
+          instance.recordFailure(e);
+        }
+        throw e;
+      }
+    }
   }
 
   /**
