@@ -44,6 +44,9 @@ type acquisition struct {
 	limit moment
 	// stoppedWaiting signals a report that does not list a candidacy as waiting.
 	stoppedWaiting chan struct{}
+	// questions delivers the latest question to a waiting candidate with a live rank. It is nil for others.
+	// The session's lock guards the field.
+	questions chan int64
 	// For a lock, such a report sets isOverdue after a grace period, which doubles each time. The
 	// session's lock guards grace and isInGrace.
 	isOverdue atomic.Bool

@@ -9,6 +9,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	wire "example.org/tenure.git/clients/go/internal/wire/tenure"
 )
 
@@ -139,6 +141,7 @@ func (e *Election) win(ctx context.Context, candidate Candidate, rank *liveRank,
 			Name: e.name, SessionId: session.id, CandidateId: candidate.ID, AcquisitionId: a.id,
 			Priority: candidate.Priority, Rank: candidate.Rank, Value: candidate.Value,
 			Labels: withProcessLabels(candidate.Labels), NeedsQuorum: candidate.FinalRank != nil, StandsAgain: standsAgain,
+			AnswersQuestions: true,
 		}
 		var elected *wire.CampaignEvent_Elected
 		if rank != nil {
@@ -220,6 +223,26 @@ func (a *acquisition) awaitTerm(ctx context.Context, in *wire.CampaignRequest, g
 			return elected, nil
 		}
 	}
+}
+
+// answer shows a transfer that this candidate or leader is alive. The next report repeats an unanswered
+// question. The session's lock must be held.
+func (a *acquisition) answer(entry *wire.Acquisition) {
+	if a.questions != nil && entry.GetState() == wire.Acquisition_WAITING {
+		select {
+		case <-a.questions:
+		default:
+		}
+		a.questions <- entry.GetQuestion().GetQuestion()
+		return
+	}
+
+	go func() {
+		in, out := proto.CloneOf(entry.GetQuestion()), &wire.UpdateCandidateResponse{}
+		if err := a.session.request(a.life, call{method: "/tenure.v1.Elections/UpdateCandidate", in: in, out: out}); err != nil {
+			a.session.client.log(slog.LevelDebug, "cannot answer the question of a transfer", "error", err)
+		}
+	}()
 }
 
 // reportedTerm returns the candidate's term if the latest report has its guard, which saves another Stand.

@@ -158,6 +158,10 @@ func (s *Session) apply(report *wire.SessionReport) {
 // verify compares a tracked acquisition with the latest report. The lock must be held.
 func (s *Session) verify(a *acquisition) {
 	entry := s.reported[a.id]
+	if entry.GetQuestion() != nil {
+		a.answer(entry)
+	}
+
 	switch {
 	case a.token == 0:
 		if entry.GetState() != wire.Acquisition_WAITING {

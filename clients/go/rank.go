@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -27,6 +28,14 @@ const finalLimit = time.Minute
 // errors, it is not logged.
 var ErrIneligible = errors.New("the candidate is ineligible")
 
+// Decline returns an ErrIneligible with a reason, which every reader of the election sees.
+func Decline(reason string) error { return declined(reason) }
+
+type declined string
+
+func (d declined) Error() string { return string(d) }
+func (declined) Unwrap() error   { return ErrIneligible }
+
 // updateSequence numbers the updates of all candidacies, so that a delayed update cannot block those of
 // a later candidacy.
 var updateSequence atomic.Int64
@@ -35,6 +44,8 @@ var updateSequence atomic.Int64
 type reading struct {
 	rank       int64
 	isEligible bool
+	// reason is what the function has passed to Decline.
+	reason string
 }
 
 type rankFunction = func(context.Context) (int64, error)
@@ -69,6 +80,12 @@ func (r *liveRank) campaign(ctx context.Context, a *acquisition, request *wire.C
 	// A function that hangs must not use up much more than the limit of the wait.
 	first := r.read(ctx, r.function, min(a.session.deadline().ttl/3, max(giveUp.until(), overrun)))
 	request.Rank, request.Ineligible, request.LiveRank = first.rank, !first.isEligible, true
+	request.DeclineReason = first.reason
+
+	questions := make(chan int64, 1)
+	a.session.lock.Lock()
+	a.questions = questions
+	a.session.lock.Unlock()
 
 	var tasks sync.WaitGroup
 	defer tasks.Wait()
@@ -78,7 +95,7 @@ func (r *liveRank) campaign(ctx context.Context, a *acquisition, request *wire.C
 	return a.awaitTerm(ctx, request, giveUp, sync.OnceFunc(func() {
 		vacancies := make(chan bool)
 		tasks.Go(func() { r.observe(waiting, vacancies) })
-		tasks.Go(func() { r.follow(waiting, a.session, request.GetCandidateId(), first, vacancies) })
+		tasks.Go(func() { r.follow(waiting, a.session, request.GetCandidateId(), first, vacancies, questions) })
 	}))
 }
 
@@ -99,7 +116,7 @@ func (r *liveRank) observe(ctx context.Context, vacancies chan<- bool) {
 }
 
 // follow takes readings until the context ends, and sends those that are final or differ from the server's.
-func (r *liveRank) follow(ctx context.Context, session *Session, id string, sent reading, vacancies <-chan bool) {
+func (r *liveRank) follow(ctx context.Context, session *Session, id string, sent reading, vacancies <-chan bool, questions <-chan int64) {
 	var checks sync.WaitGroup
 	defer checks.Wait()
 
@@ -114,8 +131,10 @@ func (r *liveRank) follow(ctx context.Context, session *Session, id string, sent
 			interval = min(limit, vacantInterval)
 		}
 
+		var question int64
 		select {
 		case <-ctx.Done():
+		case question = <-questions:
 		case <-time.After(lastRead.after(interval).until()):
 		case isVacant = <-vacancies:
 			if !isVacant {
@@ -148,10 +167,10 @@ func (r *liveRank) follow(ctx context.Context, session *Session, id string, sent
 			// This update withdraws the report, so the next reading is due at once.
 			finalFor = nil
 			lastRead = lastRead.after(-interval)
-		case latest == sent && !r.isUnconfirmed:
+		case latest == sent && !r.isUnconfirmed && question == 0:
 			continue
 		}
-		r.send(ctx, session, id, latest, finalFor)
+		r.send(ctx, session, id, latest, finalFor, question)
 		sent = latest
 	}
 }
@@ -195,9 +214,10 @@ func (r *liveRank) read(ctx context.Context, function rankFunction, limit time.D
 	r.isFailing = hasFailed
 
 	if err != nil {
-		return reading{}
+		reason, _ := errors.AsType[declined](err)
+		return reading{reason: strings.ToValidUTF8(string(reason), "?")}
 	}
-	return reading{rank, true}
+	return reading{rank: rank, isEligible: true}
 }
 
 // call calls a function, unless the previous call of either has not returned.
@@ -234,10 +254,11 @@ func (r *liveRank) call(ctx context.Context, function rankFunction, limit time.D
 }
 
 // send passes a reading to the server. The epoch is nil unless the reading is final.
-func (r *liveRank) send(ctx context.Context, session *Session, id string, latest reading, endedEpoch *int64) {
+func (r *liveRank) send(ctx context.Context, session *Session, id string, latest reading, endedEpoch *int64, question int64) {
 	in := &wire.UpdateCandidateRequest{
 		Name: r.election.name, SessionId: session.id, CandidateId: id,
 		Seq: updateSequence.Add(1), Ineligible: new(!latest.isEligible), EndedEpoch: endedEpoch,
+		DeclineReason: latest.reason, Question: question,
 	}
 	if latest.isEligible {
 		in.Rank = new(latest.rank)

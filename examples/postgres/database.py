@@ -6,6 +6,7 @@ import re
 import shutil
 import threading
 import time
+import zlib
 
 from processes import DatabaseError, Server
 
@@ -24,6 +25,9 @@ SCHEMA = "CREATE TABLE tenure_term AS SELECT 0::int8 AS epoch, 0::int8 AS source
 POSITION = "SELECT epoch, pg_last_wal_replay_lsn() - '0/0' FROM tenure_term"
 RECEIVER = "SELECT pid FROM pg_stat_wal_receiver WHERE status = 'streaming'"
 TOUCH = "UPDATE tenure_term SET epoch = epoch"
+END_CLIENTS = """
+    SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity
+    WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()"""
 IS_DETACHED = """
     SELECT 1 FROM pg_stat_activity WHERE wait_event = 'RecoveryRetrieveRetryInterval'
     AND current_setting('primary_conninfo') = '' AND NOT EXISTS (SELECT FROM pg_stat_wal_receiver)
@@ -45,6 +49,8 @@ class Database:
         self.server = server
         self.data = server.directory / "data"
         self.role = ""
+        #: A slot admits one sender, so a standby that reconnects cannot count twice for a commit.
+        self.slot = f"{name.replace('-', '_')}_{zlib.crc32(name.encode()):08x}"
 
     @property
     def exists(self) -> bool:
@@ -137,12 +143,16 @@ class Database:
         self.server.query(f"SET synchronous_commit = local; {TOUCH}")
         log.info("PostgreSQL is the primary of term %d, with the replicas %s", epoch, ",".join(replicas))
 
-    def probe(self) -> None:
-        """Raise an error unless a commit completes in time."""
+    def serve_if_committing(self) -> None:
+        """Serve clients only if a commit completes in time. Standbys stay connected, so that it can again."""
         try:
             self.server.query(TOUCH, timeout=PROBE_SECONDS_MAX)
-        except DatabaseError as error:
-            raise DatabaseError(f"no commit has completed within {PROBE_SECONDS_MAX} s") from error
+        except DatabaseError:
+            log.warning("refusing clients, because no commit has completed within %d s", PROBE_SECONDS_MAX)
+            self.server.admit_clients(False)
+            self.server.query(END_CLIENTS)
+        else:
+            self.server.admit_clients(True)
 
     def is_being_copied(self) -> bool:
         return bool(self.server.query("SELECT 1 FROM pg_stat_replication WHERE application_name = 'copy'"))
@@ -161,11 +171,24 @@ class Database:
         if not (self.source == epoch or (self.source == source != 0 and lsn <= fork_lsn)):
             return False
 
+        self.create_slot(primary)
         self.server.write("data/source", str(epoch))
         self.role = "following"
-        self.server.configure(primary=f"{conninfo(primary)} application_name=term{epoch}_{self.name}")
+        self.server.configure(f"{conninfo(primary)} application_name=term{epoch}_{self.name}", self.slot)
         log.info("PostgreSQL follows %s in term %d", primary, epoch)
         return True
+
+    def create_slot(self, primary: str) -> None:
+        """Create this node's slot at a primary, unless it exists and still has its WAL."""
+        own = f"FROM pg_replication_slots WHERE slot_name = '{self.slot}'"
+        drop = f"SELECT count(pg_drop_replication_slot(slot_name)) {own} AND wal_status = 'lost' AND NOT active"
+        create = f"SELECT count(pg_create_physical_replication_slot('{self.slot}')) WHERE NOT EXISTS (SELECT {own})"
+        self.server.query(f"{drop}; {create}", conninfo(primary))
+
+    def is_slot_taken(self, primary: str) -> bool:
+        """Return whether a primary still has a sender for this node, which keeps a new one from starting."""
+        sql = f"SELECT 1 FROM pg_replication_slots WHERE slot_name = '{self.slot}' AND active"
+        return bool(self.server.query(sql, conninfo(primary)))
 
     def receiver(self) -> list[int]:
         """Return the process ID of the WAL receiver, if it streams."""

@@ -54,6 +54,7 @@ class Node:
         #: The ended epoch and the rank of the latest final reading.
         self.report = (-1, 0)
         self.is_copying = False
+        self.declined = ""
         self.leader: tenure.Leader | None = None
         self.leader_changed = threading.Event()
 
@@ -79,14 +80,16 @@ class Node:
             try:
                 task()
                 logged = ""
-            except (DatabaseError, OSError, tenure.Error) as error:
+            except (DatabaseError, OSError, tenure.Error, tenure.Decline) as error:
                 if str(error) != logged:
                     logged = str(error)
                     log.warning("%s: %s", task.__name__, logged.strip())
                 self.stopped.wait(pause)
 
     def campaign(self) -> None:
-        self.election.run(self.lead, id=self.name, rank=self.rank, final_rank=self.final_rank)
+        # All nodes run on one machine, so `tenure drain --host` tells them apart by their addresses.
+        labels = {"host": self.database.server.host}
+        self.election.run(self.lead, id=self.name, labels=labels, rank=self.rank, final_rank=self.final_rank)
 
     def rank(self) -> int | None:
         """Return the position. Decline during a copy, so that Tenure reports a missing standby."""
@@ -103,7 +106,7 @@ class Node:
             if ended_epoch == 0 and not self.database.exists:
                 self.database.create()
             if not self.database.exists:
-                raise DatabaseError(f'this node has no data; see "Lost replicas" in {GUIDE}')
+                raise self.decline(f'it has no data; see "Lost replicas" in {GUIDE}')
 
             self.database.wait_for_end_of_stream()
             self.database.server.write("promise", str(ended_epoch))
@@ -158,7 +161,7 @@ class Node:
                 replicas = self.election.replicas() or replicas
 
     def serve_without_grant(self, term: tenure.Term, handover: threading.Event) -> None:
-        """Serve until the term is known to have ended. Raise an error as soon as a commit is slow.
+        """Stay the primary until the term is known to have ended, but refuse clients while commits are slow.
 
         While commits complete, a majority follows this term, so no later one can have started.
         """
@@ -166,7 +169,7 @@ class Node:
             leader = self.leader
             if leader is None or leader.token != term.token:
                 return
-            self.database.probe()
+            self.database.serve_if_committing()
             time.sleep(0.2)
 
     def observe(self) -> None:
@@ -225,19 +228,27 @@ class Node:
                 contact = time.monotonic()
             elif time.monotonic() > contact + STALLED_SECONDS_MAX:
                 self.database.read_fork(leader.value, leader.epoch)
-                return
+                if not self.database.is_slot_taken(leader.value):
+                    return
 
     def check_epoch(self) -> None:
-        """Raise an error if the election has forgotten terms, because their numbers would repeat."""
+        """Decline if the election has forgotten terms, because their numbers would repeat."""
         known = max(self.promise, self.database.source)
         with self.election.observe() as events:
             current = next(events).epoch
 
         if current < known:
-            raise DatabaseError(
-                f"{ELECTION} is at epoch {current}, but {self.name} has seen epoch {known};"
-                f' see "When epochs go back" in {GUIDE}'
+            raise self.decline(
+                f"the election is at epoch {current}, but this node has seen epoch {known}; run"
+                f" `tenure policy election {ELECTION} --after-epoch {known}`, with the greatest epoch of any node"
             )
+
+    def decline(self, reason: str) -> tenure.Decline:
+        """Log a new reason, and return the exception by which `tenure why` and `tenure doctor` show it."""
+        if reason != self.declined:
+            self.declined = reason
+            log.warning("declining, because %s", reason)
+        return tenure.Decline(reason)
 
 
 def main() -> None:

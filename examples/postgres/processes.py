@@ -15,9 +15,14 @@ AS_POSTGRES = ["--reuid=postgres", "--regid=postgres", "--clear-groups"] if os.g
 SETPRIV = ["setpriv", "--pdeathsig=QUIT", *AS_POSTGRES]
 QUERY_SECONDS_MAX = 10
 STOP_SECONDS_MAX = 5
+#: Refuses clients, but neither standbys nor this agent.
+NO_CLIENTS = "host all all all reject\n"
 SETTINGS = [
     "--restart_after_crash=off",
     "--wal_keep_size=128MB",
+    # The slot of a stopped replica must not fill the disk. That replica copies the database instead.
+    "--max_slot_wal_keep_size=128MB",
+    "--max_replication_slots=64",
     "--wal_retrieve_retry_interval=250ms",
     "--wal_receiver_timeout=10s",
     "--wal_sender_timeout=10s",
@@ -57,14 +62,25 @@ class Server:
     def start(self) -> None:
         """Start PostgreSQL as a standby without a primary."""
         self.configure()
+        self.admit_clients(True)
         self.write("data/standby.signal", "")
         addresses = ["-h", self.host, "-p", self.port, "-k", str(self.directory)]
         self.process = self.spawn("postgres", "-D", "data", *addresses, *SETTINGS)
 
-    def configure(self, primary: str = "", standbys: str = "nobody") -> None:
-        """Set the primary to stream from, and the standbys that a commit waits for."""
-        settings = f"primary_conninfo = '{primary}'\nsynchronous_standby_names = '{standbys}'\n"
-        self.write("data/postgresql.auto.conf", settings)
+    def configure(self, primary: str = "", slot: str = "", standbys: str = "nobody") -> None:
+        """Set the primary and the slot to stream from, and the standbys that a commit waits for."""
+        settings = {"primary_conninfo": primary, "primary_slot_name": slot, "synchronous_standby_names": standbys}
+        self.write("data/postgresql.auto.conf", "".join(f"{name} = '{text}'\n" for name, text in settings.items()))
+        self.reload()
+
+    def admit_clients(self, admits: bool) -> None:
+        """Accept or refuse the new connections of clients."""
+        rules = (self.directory / "data/pg_hba.conf").read_text()
+        if rules.startswith(NO_CLIENTS) == admits:
+            self.write("data/pg_hba.conf", rules.removeprefix(NO_CLIENTS) if admits else NO_CLIENTS + rules)
+            self.reload()
+
+    def reload(self) -> None:
         if self.process is not None:
             self.process.send_signal(signal.SIGHUP)
 

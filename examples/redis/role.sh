@@ -29,8 +29,9 @@ check_epoch() {
   local known=$(($(< stage) / 2)) current
   current=$(tenure show "$ELECTION" --output json | sed -n 's/.*"epoch":\([0-9]*\).*/\1/p')
   ((${current:-0} < known)) || return 0
-  die "$ELECTION is at epoch ${current:-0}, but this node has seen epoch $known;" \
-    'see "When epochs go back" in docs/guides/elect-a-primary.md'
+  echo "decline: the election is at epoch ${current:-0}, but this node has seen epoch $known;" \
+    "run \`tenure policy election $ELECTION --after-epoch $known\`, with the greatest epoch of any node"
+  exit 2
 }
 
 # Makes Redis a replica without a primary and without replicas. It keeps its data and its offset.

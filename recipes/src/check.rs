@@ -53,6 +53,15 @@ pub fn note(note: &str) -> Result<(), Refusal> {
     check_length(Reason::Invalid, "the reason", note, 0, NOTE_BYTES_MAX)
 }
 
+/// Checks up to `count_max` names of one host.
+pub fn hosts(names: &[String], count_max: usize) -> Result<(), Refusal> {
+    if names.len() > count_max {
+        let text = format!("a host can have at most {count_max} names here, got {}", names.len());
+        return Err(Refusal::new(Reason::Invalid, text));
+    }
+    names.iter().try_for_each(|name| host(name).and_then(|()| printable(Reason::Invalid, "the host", name)))
+}
+
 /// Checks the host name of a process, which may be empty.
 pub fn host(host: &str) -> Result<(), Refusal> {
     check_length(Reason::Invalid, "the host", host, 0, LABEL_BYTES_MAX)

@@ -4,6 +4,7 @@
 //!
 //! - `state` holds the decoded keys at one revision.
 //! - `rules` decides what is due, or how to respond to a request. The result is a `Transition`.
+//! - `poll` decides whether a transfer may stop the leader, from the answers to `questions`.
 //! - `transition` turns it into one transaction that compares everything the decision was based on.
 //!   If it fails, the call reads again.
 //!
@@ -20,7 +21,10 @@ mod eligibility;
 pub(crate) mod keys;
 mod lookup;
 mod observe;
+pub mod placement;
 mod policy;
+mod poll;
+mod questions;
 pub mod quorum;
 mod rules;
 pub mod stability;
@@ -31,13 +35,20 @@ mod transfer;
 mod transition;
 mod validate;
 
+use tenure_proto::etcdserverpb::RangeRequest;
+use tenure_proto::mvccpb::KeyValue;
+use tenure_proto::tenure::v1::election_policy::Preemption;
 use tenure_proto::tenure::v1::ended::How;
-use tenure_proto::tenure::v1::{ElectionResignRequest, ElectionTerm};
+use tenure_proto::tenure::v1::{ElectionPolicy, ElectionResignRequest, ElectionTerm};
 
 use crate::attempt::Attempt;
+use crate::key::ROOT;
 use crate::layout::InternalKey;
+use crate::level;
 use crate::numbers::{Epoch, HasEpoch, HasSession};
+use crate::pager::Pager;
 use crate::primitives::{Failure, Primitives, has_space};
+use crate::reads::{decode, range_request};
 use crate::refusal::Error;
 use crate::session;
 use crate::step::Step;
@@ -50,6 +61,9 @@ use transition::{HandoverChange, Transition};
 pub use campaign::Campaign;
 pub use eligibility::{Eligibility, ineligible_reason};
 pub use observe::Observation;
+pub use poll::Poll;
+pub use questions::Life;
+pub(crate) use questions::pending_question;
 pub use stability::is_starting;
 pub(crate) use timer::recovery_delay;
 pub use transfer::TransferProgress;
@@ -63,6 +77,7 @@ const ATTEMPTS_MAX: usize = 64;
 const STRICT_ORDER_ATTEMPTS: usize = 8;
 /// Maximum number of lost responses per call.
 const UNKNOWN_MAX: usize = 3;
+const POLICIES_PER_READ: i64 = 256;
 
 /// The elections of one store.
 #[derive(Clone, Debug)]
@@ -75,6 +90,23 @@ pub struct Elections<P> {
 pub async fn reconcile<P: Primitives>(primitives: &P, name: &str) -> Result<(), Failure> {
     let elections = Elections::new(primitives.clone());
     elections.run_due_transitions(&elections.keys(name)).await
+}
+
+/// Does [`reconcile`] for each election that preempts, which a drain of a host may have kept from that.
+pub async fn reconcile_preemptions<P: Primitives>(primitives: &P) -> Result<(), Failure> {
+    let policies = range_request(ROOT.below(&["elections"]));
+    let mut pager = Pager::latest(RangeRequest { limit: POLICIES_PER_READ, ..policies });
+    while let Some(page) = pager.next(primitives).await? {
+        let preempts = |kv: &&KeyValue| {
+            decode(kv).is_ok_and(|policy: ElectionPolicy| policy.preemption() == Preemption::Graceful)
+        };
+        let names: Vec<String> =
+            page.iter().filter(preempts).filter_map(|kv| ROOT.segments(&kv.key)?.pop()).collect();
+        for name in names {
+            reconcile(primitives, &name).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Resigns the term whose leader key is `key`. Does nothing if `key` is not a current leader's key.
@@ -131,7 +163,8 @@ impl<P: Primitives> Elections<P> {
     /// Reads the election's state. Linearizable. Also reads the clock and, for a lost leader, how
     /// its session ended.
     async fn read(&self, keys: &Keys, candidates: Candidates<'_>) -> Result<State, Failure> {
-        let response = self.primitives.txn(State::read_txn(keys, candidates)).await?;
+        let with_drains = self.primitives.feature_level() >= level::MOVES;
+        let response = self.primitives.txn(State::read_txn(keys, candidates, with_drains)).await?;
         let mut state = State::from_results(keys, response.into())?;
         state.unix_ms = self.primitives.term_unix_ms();
         state.cluster_id = self.primitives.cluster_id();

@@ -11,3 +11,6 @@ pub const STOPS: u32 = 11;
 
 /// Minimum level at which the key for the aliases of problems is stored.
 pub const ALIASES: u32 = 11;
+
+/// Minimum level at which a transfer asks the candidates first, and drains of hosts apply to elections.
+pub const MOVES: u32 = 11;

@@ -10,6 +10,7 @@ pub mod acquisitions;
 mod attempt;
 mod cached_reads;
 pub mod check;
+pub mod drained_hosts;
 pub mod election;
 pub mod etcd;
 pub mod guard;

@@ -41,6 +41,8 @@ pub enum Bug {
     DoubleReport,
     /// Candidates outside the list of replicas count, as with a quorum alone.
     AnyReplica,
+    /// A transfer takes every candidate that stands for one that has answered.
+    UnaskedCandidates,
     /// Members open their connections to each other only at the first use.
     LateConnections,
     /// Members send the secret of the peer port only once they have applied its key.

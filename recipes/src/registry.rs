@@ -54,7 +54,6 @@ pub use checks::{KeyChange, ServiceCheck, affected};
 pub use departures::DEPARTURES_MAX;
 pub use follow::{Follow, Update};
 pub use former::{NAME_RETENTION_S, seniority};
-pub use host_drains::{host_drain_key, host_drain_range};
 pub use hosts::{HostIndex, host_names};
 pub use instance::FAILURES_KEPT;
 pub use instance::StoredInstance;

@@ -179,6 +179,15 @@ const RECIPES: Recipes = &[
         item_for_key: reconciler::parse_name,
         reconcile: |store, name, _| Box::pin(async move { election::reconcile(&store, &name).await }),
     },
+    // The end of a host's drain lets its candidates preempt again. A new leader checks each election anyway.
+    Recipe {
+        kind: tenure_recipes::drained_hosts::KIND,
+        items_for_events: |_, events| {
+            events.iter().filter(|event| event.record_id.tombstone).map(|_| String::new()).collect()
+        },
+        item_for_key: |_| None,
+        reconcile: |store, _, _| Box::pin(async move { election::reconcile_preemptions(&store).await }),
+    },
     registry::RECIPE,
     tracking::RECIPE,
     // Runs without `--enable-v2` too, because another member may have that flag.

@@ -43,7 +43,16 @@ pub async fn locks(client: &Client, prefix: &str) -> Result<Vec<LockSummary>, Er
 }
 
 pub async fn elections(client: &Client, prefix: &str) -> Result<Vec<Election>, Error> {
-    let request = |after| ListElectionsRequest { prefix: prefix.to_owned(), after, ..Default::default() };
+    list_elections(client, ListElectionsRequest { prefix: prefix.to_owned(), ..Default::default() }).await
+}
+
+/// Returns all elections, with the hosts of their leaders and candidates.
+pub async fn elections_with_placements(client: &Client) -> Result<Vec<Election>, Error> {
+    list_elections(client, ListElectionsRequest { with_placements: true, ..Default::default() }).await
+}
+
+async fn list_elections(client: &Client, first: ListElectionsRequest) -> Result<Vec<Election>, Error> {
+    let request = |after| ListElectionsRequest { after, ..first.clone() };
     let read = async |after| client.admin().list_elections(request(after)).await;
     let next = |page: &ListElectionsResponse| {
         page.elections.last().filter(|_| page.more).map(|last| last.name.clone())

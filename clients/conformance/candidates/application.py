@@ -25,7 +25,7 @@ class Candidacy:
     priority: int = 0
     #: Seconds after which the work of each term fails.
     fails_after: int = NEVER
-    #: Unless 0, the result of both the rank function and the final one.
+    #: Unless 0, the result of both the rank function and the final one, which declines if it is negative.
     final_rank: int = 0
 
 
@@ -78,7 +78,8 @@ class Application:
         flags += [f"--{name}={value}" for name, value in self.client.access.settings().items()]
         if candidacy.final_rank:
             record = f"echo $TENURE_ENDED_EPOCH >> {shlex.quote(str(self.epochs_file))}"
-            flags.append(f"--rank-command={record}; echo {candidacy.final_rank}")
+            output = candidacy.final_rank if candidacy.final_rank > 0 else "decline: no data"
+            flags.append(f"--rank-command={record}; echo {output}")
 
         work = f"echo @enter $TENURE_TOKEN; sleep {candidacy.fails_after}; exit 1"
         return [*self.client.command, "elect", candidacy.election, *flags, "--", "sh", "-c", work]

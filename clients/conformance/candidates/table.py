@@ -15,6 +15,7 @@ from holders.waiting import attempts
 from .application import Application, Candidacy
 
 TTL = 8
+RARE_RENEWALS_TTL = 600
 #: Seconds for which a fault lasts: longer than a TTL, a call's timeout and the interval of the start limit.
 FAULT_SECONDS = 3 * TTL
 
@@ -179,6 +180,34 @@ async def quorum(cell: Cell) -> None:
         require(epochs == ended, "wrong-result", f"{one.id} got the ended epochs {epochs}, not {ended}")
 
 
+async def questions(final_rank: int, cell: Cell) -> None:
+    """A leader and a waiting candidate answer a transfer long before their next renewal."""
+    clients = [await cell.client(cell.kind, RARE_RENEWALS_TTL) for _ in range(2)]
+    if final_rank:
+        await cell.call("policy", set={"replicas": {"ids": [client.name for client in clients]}})
+    for client in clients:
+        cell.stand_with(client, final_rank=final_rank)
+
+    async for _ in attempts("stuck", "the candidates never stood"):
+        election = await cell.call("leader", detail=True)
+        if not election.get("vacant") and election.get("candidates"):
+            break
+    event = await cell.call("transfer", transfer_id="t", deadline_s=16, confirmed=True)
+    require(event.get("phase") == "REQUESTED", "wrong-result", f"the transfer has not begun: {event}")
+
+
+async def decline(cell: Cell) -> None:
+    """The reason for which a candidate declines reaches the server."""
+    client = await cell.client(cell.kind, LONG_TTL)
+    await cell.call("policy", set={"replicas": {"ids": [client.name]}})
+    cell.stand_with(client, final_rank=-1)
+
+    async for _ in attempts("stuck", "the reason never arrived"):
+        candidates = (await cell.call("leader", detail=True)).get("candidates", [])
+        if [one.get("ineligible_reason") for one in candidates] == ["declines: no data"]:
+            break
+
+
 ROWS: dict[str, Callable[[Cell], Awaitable[None]]] = {
     "start-in-outage": start_in_outage,
     "long-outage": long_outage,
@@ -187,6 +216,9 @@ ROWS: dict[str, Callable[[Cell], Awaitable[None]]] = {
     "fails-at-once": partial(failing_work, 0, {"election-unstable", "election-vacant"}),
     "fails-later": partial(failing_work, 3, {"election-unstable"}),
     "quorum": quorum,
+    "questions": partial(questions, 0),
+    "ranked-questions": partial(questions, 5),
+    "decline": decline,
 }
 #: In these, all members are killed once every cell is prepared.
 OUTAGE_ROWS = ("start-in-outage", "long-outage")

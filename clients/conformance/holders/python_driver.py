@@ -237,6 +237,8 @@ class Candidate:
 
     def final_rank(self, ended_epoch: int) -> int:
         emit(self.id, "final", token=ended_epoch)
+        if self.rank < 0:
+            raise tenure.Decline("no data")
         return self.rank
 
     @contextlib.contextmanager

@@ -48,9 +48,17 @@ export class Tenure implements AsyncDisposable {
    * With `work`, the instance is registered until that has settled. If it throws before the client's end,
    * the instance is recorded as failed, unless the error is an `AbortError`.
    */
-  register<T>(service: string, options: RegisterOptions, work: (instance: Registration) => T | PromiseLike<T>): Promise<T>;
+  register<T>(
+    service: string,
+    options: RegisterOptions,
+    work: (instance: Registration) => T | PromiseLike<T>,
+  ): Promise<T>;
   register(service: string, options: RegisterOptions): Promise<Registration>;
-  async register<T>(service: string, options: RegisterOptions, work?: (instance: Registration) => T | PromiseLike<T>): Promise<T | Registration> {
+  async register<T>(
+    service: string,
+    options: RegisterOptions,
+    work?: (instance: Registration) => T | PromiseLike<T>,
+  ): Promise<T | Registration> {
     if (work !== undefined) validate.callback("the callback", work);
     const registration = await this.#register(service, options);
     return work ? registration.run(work) : registration;

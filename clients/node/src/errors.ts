@@ -3,6 +3,11 @@ export class TenureError extends Error {
   override name = "TenureError";
 }
 
+/** Thrown by a rank function that declines. Every reader of the election sees its message. */
+export class DeclineError extends Error {
+  override name = "DeclineError";
+}
+
 /** The lock or term was not granted within the wait limit. */
 export class BusyError extends TenureError {
   override name = "BusyError";

@@ -8,6 +8,7 @@ export {
   ClosedError,
   ClusterChangedError,
   DeadlockError,
+  DeclineError,
   LostError,
   OutcomeUnknownError,
   RefusedError,

@@ -3,7 +3,7 @@
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { type Held, StaleError, Tenure, TenureError } from "../src/index.js";
+import { DeclineError, type Held, StaleError, Tenure, TenureError } from "../src/index.js";
 
 const TICK_S = 0.1;
 
@@ -224,6 +224,7 @@ async function stand(db: Tenure, command: Stand): Promise<void> {
   const rank = (): number => command.final_rank;
   const finalRank = (endedEpoch: number | bigint): number => {
     emit(job, "final", { token: BigInt(endedEpoch) });
+    if (rank() < 0) throw new DeclineError("no data");
     return rank();
   };
   const lead = async ({ token, signal }: Held): Promise<void> => {

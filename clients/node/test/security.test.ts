@@ -55,7 +55,9 @@ test("TLS verifies the endpoint's name, fails at once, and reloads changed files
   const good = { caFile: `${home}/good-ca.pem`, certFile: `${home}/good.pem`, keyFile: `${home}/good.key` };
   // The CA that matters follows another one without a newline.
   await certify(`${home}/unrelated-ca`);
-  const authorities = [`${home}/unrelated-ca.pem`, good.caFile].map((path) => readFileSync(path, "utf8").trimEnd());
+  const authorities = [`${home}/unrelated-ca.pem`, good.caFile].map((path) =>
+    readFileSync(path, "utf8").trimEnd(),
+  );
   writeFileSync(good.caFile, authorities.join(""));
   const bad = { ...good, certFile: `${home}/bad.pem`, keyFile: `${home}/bad.key` };
   const [port] = await startMember(t, "https", [

@@ -214,7 +214,9 @@ async fn stand(owner: Arc<Owner>, command: Value) -> Result<(), Error> {
         candidate = candidate.rank_with(move || async move { Ok::<_, Error>(Some(rank)) });
         candidate = candidate.final_rank_with(move |ended_epoch: i64| {
             emit(&id, "final", json!({ "token": ended_epoch }));
-            async move { Ok::<_, Error>(Some(rank)) }
+            async move {
+                if rank < 0 { Err(tenure_client::Decline("no data".to_owned())) } else { Ok(Some(rank)) }
+            }
         });
     }
 

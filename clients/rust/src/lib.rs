@@ -112,6 +112,7 @@ pub use recipes::observer::Observer;
 pub use recipes::once::{
     INVALID_RUN, Once, OnceOutcome, Run, RunState, SLOT_IN_FUTURE, SLOT_IN_PAST, Start, Started, slot_at,
 };
+pub use recipes::rank::Decline;
 #[doc(hidden)]
 pub use recipes::rank::FINAL_READING_MAX;
 pub use recipes::registry::{ALREADY_REGISTERED, Instance, Registered, Registry};

@@ -17,6 +17,7 @@ pub(crate) mod lock;
 mod machine;
 pub(crate) mod observer;
 pub(crate) mod once;
+mod questions;
 pub(crate) mod rank;
 pub(crate) mod registry;
 pub(crate) mod resolver;

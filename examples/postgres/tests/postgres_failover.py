@@ -1,9 +1,12 @@
 """The failure tests of the PostgreSQL example. .ci/steps/postgres.sh runs this."""
 
+import itertools
 import os
 import signal
+import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +15,7 @@ import psycopg
 import scenarios
 from deployment import Deployment, Node, send_signal, wait_for
 from failover import main
+from launcher import post
 from scenarios import hold_back, wait_for_successor
 from writers import Writers
 
@@ -40,6 +44,13 @@ class Postgres(Node):
         """Return the first column of a query's result."""
         with self.connect() as connection:
             return [row[0] for row in connection.execute(sql, parameters)]
+
+    def refuses_clients(self) -> bool:
+        try:
+            self.connect().close()
+        except psycopg.OperationalError as error:
+            return "pg_hba.conf rejects" in str(error)
+        return False
 
     def prepare(self) -> None:
         with self.connect() as connection:
@@ -227,14 +238,65 @@ def stop_tenure(deployment: Deployment, writers: Writers, primary: Postgres) -> 
     return gap_until_next_term(writers, epoch)
 
 
-def cut_off_from_tenure(deployment: Deployment, writers: Writers, primary: Postgres) -> float:
-    """Cut only the primary off from Tenure. It must stop by itself once its standbys have left."""
+def stall_during_outage(deployment: Deployment, writers: Writers, primary: Postgres) -> float:
+    """Stall both standbys while Tenure is down. Commits must resume. Returns the time that they take."""
     epoch = deployment.election.leader().epoch
-    postmaster = primary.database()[0]
+    receivers = [psutil.Process(*one.select("SELECT pid FROM pg_stat_wal_receiver")) for one in deployment.standbys()]
+    deployment.members.close()
+    send_signal(receivers, signal.SIGSTOP)
+    wait_for("the primary to refuse clients", primary.refuses_clients)
+
+    resumed = time.monotonic()
+    send_signal(receivers, signal.SIGCONT)
+    row = writers.wait_for_row("a write after the stall", lambda row: row.sent > resumed)
+
+    for number in range(len(deployment.members.names)):
+        deployment.start_member(number)
+    deployment.members.wait()
+    gap_until_next_term(writers, epoch)
+    return row.acknowledged - resumed
+
+
+def patch_hosts(deployment: Deployment, writers: Writers, _primary: Postgres) -> float:
+    """Drain, restart and undrain each host. No error may be reported. Returns the longest pause of commits."""
+    began = time.monotonic()
+    errors = []
+    is_done = threading.Event()
+
+    def watch_problems() -> None:
+        while not is_done.wait(0.2):
+            problems = post(deployment.members.ports[0], "/v1/problems/list", {}).get("problems", [])
+            errors.extend(one["message"] for one in problems if one["severity"] == "ERROR")
+
+    with ThreadPoolExecutor(1) as pool:
+        watching = pool.submit(watch_problems)
+        try:
+            for node in deployment.nodes:
+                deployment.tenure("drain", "--host", node.host, "--keep", "--wait")
+                assert deployment.election.leader().id != node.name
+                node.agent.terminate()
+                node.agent.wait()
+                node.start()
+                deployment.tenure("undrain", "--host", node.host)
+                deployment.wait_until_complete()
+        finally:
+            is_done.set()
+        watching.result()
+    assert not errors, errors
+
+    ended = time.monotonic()
+    writers.wait_for_row("a write", lambda row: row.client == "hosts" and row.sent > ended)
+    times = [row.acknowledged for row in writers.rows if row.client == "hosts" and row.acknowledged > began]
+    return max(later - earlier for earlier, later in itertools.pairwise([began, *times]))
+
+
+def cut_off_from_tenure(deployment: Deployment, writers: Writers, primary: Postgres) -> float:
+    """Cut only the primary off from Tenure. It must refuse clients once its standbys have left."""
+    epoch = deployment.election.leader().epoch
     primary.relay.is_open.clear()
 
     gap = gap_until_next_term(writers, epoch)
-    wait_for("the former primary to stop", lambda: not postmaster.is_running())
+    wait_for("the former primary to refuse clients", primary.refuses_clients)
     primary.relay.is_open.set()
     return gap
 
@@ -309,4 +371,5 @@ if __name__ == "__main__":
     quick = [scenarios.kill_during_copy, scenarios.switch_over]
     own = [crash_database, kill_two_nodes, kill_agent, outrun_standby, lose_standbys, stall_replay]
     outages = [stop_tenure, cut_off_from_tenure, cut_off_from_all, kill_for_hosts, grow_and_shrink]
-    main(Postgres, [*scenarios.SHARED, *own, *outages], [*quick, crash_database, kill_two_nodes, stop_tenure])
+    every = [*scenarios.SHARED, *own, *outages, stall_during_outage, patch_hosts]
+    main(Postgres, every, [*quick, crash_database, kill_two_nodes, stop_tenure])

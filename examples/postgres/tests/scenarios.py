@@ -152,15 +152,18 @@ def switch_over(deployment: Deployment, writers: Writers, primary: Node) -> floa
 
 
 def switch_to_lagging(deployment: Deployment, writers: Writers, primary: Node) -> float:
-    """Transfer the leadership to a standby that lacks rows, which must fail."""
+    """Transfer the leadership to a standby that lacks rows, which must fail and leave the primary alone."""
     target = deployment.standbys()[0]
     hold_back(writers, primary, target)
-    epoch = deployment.election.leader().epoch
-    requested = time.monotonic()
-    message = deployment.tenure("transfer", deployment.name, "--to", target.name, status=1)
-    assert "rank" in message, message
+    term = deployment.election.leader()
+    message = deployment.tenure("transfer", deployment.name, "--to", target.name, "--deadline=4s", status=1)
+    assert "is behind" in message and deployment.election.leader() == term, message
 
-    row = writers.wait_for_row("a write in the next term", lambda row: row.epoch > epoch)
+    # Without a target, the other standby takes over.
+    requested = time.monotonic()
+    deployment.tenure("transfer", deployment.name)
+    row = wait_for_successor(writers, primary, requested)
+    assert row.node != target.name, f"the lagging {target.name} became the primary"
     return row.acknowledged - requested
 
 
@@ -179,7 +182,9 @@ def retire_election(deployment: Deployment, writers: Writers, _primary: Node) ->
     complaint = f"has seen epoch {epoch};"
     wait_for("all nodes to say so", lambda: all(complaint in one.log.read_text() for one in deployment.nodes))
 
-    deployment.list_replicas("--after-epoch", str(epoch))
+    command = f"policy election {deployment.name} --after-epoch {epoch}"
+    wait_for("the command", lambda: f"`tenure {command}`" in deployment.tenure("why", deployment.name))
+    deployment.tenure(*command.split())
     return (
         writers.wait_for_row("a write after the repair", lambda row: row.epoch > epoch).acknowledged - began
     )

@@ -6,8 +6,9 @@ use std::future::Future;
 
 use bytes::Bytes;
 use tenure_proto::mvccpb::KeyValue;
-use tenure_proto::tenure::v1::{Candidate, LockHolding, LockQueued};
+use tenure_proto::tenure::v1::{Candidate, LockHolding, LockQueued, UpdateCandidateRequest};
 
+use crate::election::pending_question;
 use crate::key::ROOT;
 use crate::layout::{ElectionKey, InternalKey};
 use crate::lock::Owner;
@@ -53,6 +54,8 @@ pub(super) struct Item {
     pub created: i64,
     pub key: Bytes,
     pub role: Role,
+    /// The open question to a candidate or leader.
+    pub question: Option<Box<UpdateCandidateRequest>>,
 }
 
 pub(super) enum Role {
@@ -91,7 +94,13 @@ impl Inventory {
 
 /// Decodes the key of a holder, waiter, leader or candidate. Returns `None` for any other key.
 fn decode_item(kv: &KeyValue) -> Result<Option<Item>, Failure> {
-    let of_candidate = || decode(kv).map(|candidate: Candidate| candidate.acquisition_id);
+    let mut question = None;
+    let mut of_candidate = |name: &str| {
+        let candidate: Candidate = decode(kv)?;
+        let acquisition_id = candidate.acquisition_id;
+        question = pending_question(name, candidate);
+        Ok::<_, Failure>(acquisition_id)
+    };
     let (name, acquisition_id, role) = match InternalKey::parse(&kv.key) {
         Some(InternalKey::Lock(name, Part::Holder { owner, .. })) => {
             let holding: LockHolding = decode(kv)?;
@@ -102,12 +111,16 @@ fn decode_item(kv: &KeyValue) -> Result<Option<Item>, Failure> {
             let keys = vec![kv.key.to_vec(), Keys::new(&name).place(&owner)];
             (name, acquisition_id, Role::Waiter { keys })
         }
-        Some(InternalKey::Election(name, ElectionKey::Leader(_))) => (name, of_candidate()?, Role::Leader),
+        Some(InternalKey::Election(name, ElectionKey::Leader(_))) => {
+            let acquisition_id = of_candidate(&name)?;
+            (name, acquisition_id, Role::Leader)
+        }
         Some(InternalKey::Election(name, ElectionKey::Candidate { .. })) => {
-            (name, of_candidate()?, Role::Waiter { keys: vec![kv.key.to_vec()] })
+            let acquisition_id = of_candidate(&name)?;
+            (name, acquisition_id, Role::Waiter { keys: vec![kv.key.to_vec()] })
         }
         _ => return Ok(None),
     };
 
-    Ok(Some(Item { acquisition_id, name, created: kv.create_revision, key: kv.key.clone(), role }))
+    Ok(Some(Item { acquisition_id, name, created: kv.create_revision, key: kv.key.clone(), role, question }))
 }

@@ -101,6 +101,7 @@ fn describe(items: &[Item]) -> Acquisition {
         };
         acquisition.id = item.acquisition_id;
         acquisition.set_state(state);
+        acquisition.question = item.question.as_deref().cloned();
 
         if state != State::Waiting {
             acquisition.token = acquisition.token.max(item.created);

@@ -12,7 +12,7 @@ use tenure_proto::tenure::v1::{
 use super::keys::Keys;
 use super::state::{Candidates, State};
 use super::validate::{self, CANDIDATES_MAX};
-use super::{Attempts, Elections};
+use super::{Attempts, Elections, questions};
 use crate::attempt::Attempt;
 use crate::guard;
 use crate::numbers::{Epoch, HasEpoch, HasSession, HasToken, SessionId, Token};
@@ -21,6 +21,9 @@ use crate::reads::{Freshness, Reads, decode, header};
 use crate::refusal::{Error, Reason, Refusal};
 use crate::step::Step;
 use crate::tracking::{self, slot::Slot};
+
+/// Maximum length of the stored reason for which a candidate declines.
+const DECLINE_BYTES_MAX: usize = 256;
 
 /// Treatment of an untracked candidate that has not been notified that it was deposed.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -145,6 +148,10 @@ impl<P: Primitives> Elections<P> {
     ) -> Result<UpdateCandidateResponse, Error> {
         if request.stopping_token != 0 {
             return self.mark_stopping(&request.name, Token(request.stopping_token)).await;
+        }
+
+        if request.question != 0 && request.seq == 0 {
+            return self.answer(request).await;
         }
 
         validate::update(request)?;
@@ -328,6 +335,8 @@ fn create_candidate(step: &mut Step, keys: &Keys, state: &State, request: &Campa
         proclaims_when_ready: request.proclaims_when_ready,
         needs_quorum: request.needs_quorum,
         stands_again: request.stands_again,
+        answers_questions: request.answers_questions,
+        decline_reason: decline_reason(request.ineligible, &request.decline_reason),
         since_unix_ms: state.unix_ms,
         ..Candidate::default()
     };
@@ -374,6 +383,17 @@ fn apply_update(candidate: &Candidate, request: &UpdateCandidateRequest, state: 
         // Not stored: readers take it from the key's creation revision.
         since_revision: 0,
         report,
+        answered: questions::answered(candidate, request),
+        decline_reason: match request.ineligible {
+            Some(declines) => decline_reason(declines, &request.decline_reason),
+            None => candidate.decline_reason.clone(),
+        },
         ..candidate.clone()
     }
+}
+
+/// Returns the start of `text` on one line. Refusing a long text would leave the candidate eligible.
+fn decline_reason(declines: bool, text: &str) -> String {
+    let length = if declines { text.floor_char_boundary(DECLINE_BYTES_MAX) } else { 0 };
+    text[..length].replace(char::is_control, " ").trim().to_owned()
 }

@@ -73,6 +73,9 @@ pub fn ineligible_reason<'a>(
 ) -> Option<String> {
     match missing_label(candidate, required_labels) {
         None if !candidate.ineligible => None,
+        None if !candidate.decline_reason.is_empty() => {
+            Some(format!("declines: {}", candidate.decline_reason))
+        }
         None if candidate.live_rank => {
             Some("has no rank: its application declines, fails or hangs".to_owned())
         }

@@ -1,10 +1,12 @@
 //! Read-only calls.
 
+use std::collections::BTreeSet;
+
 use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_proto::range::key_after;
 use tenure_proto::tenure::v1::election_leader_response::Pause;
 use tenure_proto::tenure::v1::election_term::End;
-use tenure_proto::tenure::v1::list_elections_response::Election;
+use tenure_proto::tenure::v1::list_elections_response::{Election, Placement};
 use tenure_proto::tenure::v1::{
     ElectionHistoryRequest, ElectionHistoryResponse, ElectionLeaderRequest, ElectionLeaderResponse,
     ElectionPolicy, ElectionTerm, ListElectionsRequest, ListElectionsResponse,
@@ -12,7 +14,7 @@ use tenure_proto::tenure::v1::{
 
 use super::keys::{Keys, Timer};
 use super::state::{self, Candidates, State};
-use super::{Elections, quorum, validate};
+use super::{Elections, placement, quorum, validate};
 use crate::guard;
 use crate::key::ROOT;
 use crate::numbers::{Epoch, HasEpoch, HasToken};
@@ -159,8 +161,38 @@ impl<P: Primitives> Elections<P> {
         let more = names.len() > page_size;
         names.truncate(page_size);
 
-        let elections = self.read_summaries(names, revision).await?;
+        let mut elections = self.read_summaries(names, revision).await?;
+        if request.with_placements {
+            for election in &mut elections {
+                self.add_placements(election).await?;
+            }
+        }
         Ok(ListElectionsResponse { header: header(revision), elections, more })
+    }
+
+    /// Reads where an election's leader and candidates run, and brings the rest of `election` up to date.
+    async fn add_placements(&self, election: &mut Election) -> Result<(), Failure> {
+        if election.vacant && election.candidates == 0 {
+            return Ok(());
+        }
+
+        let state = self.read(&self.keys(&election.name), Candidates::All).await?;
+        let waiting = state.candidates.iter().map(|stored| &stored.value);
+        let waiting: BTreeSet<_> =
+            waiting.map(|one| (placement::of_candidate(one), !state.policy.is_eligible(one))).collect();
+        let waiting =
+            waiting.into_iter().map(|(hosts, ineligible)| Placement { hosts, leads: false, ineligible });
+        let leader = state.leading().map(|term| Placement {
+            hosts: placement::of_leader(term),
+            leads: true,
+            ineligible: false,
+        });
+
+        election.placements = leader.into_iter().chain(waiting).collect();
+        election.vacant = !state.has_leader;
+        election.candidates = state.candidates.len() as i64;
+        election.term = state.last.map(|last| last.value);
+        Ok(())
     }
 
     /// Reads the latest term, vacancy and candidate count of each election at `revision`.
@@ -182,7 +214,13 @@ impl<P: Primitives> Elections<P> {
             names.into_iter().zip(found.ranges.chunks(3)).zip(found.counts.chunks(3))
         {
             let term = ranges[0].first().map(state::decode_term).transpose()?.map(|term| term.value);
-            elections.push(Election { name, vacant: counts[1] == 0, term, candidates: counts[2] as i64 });
+            elections.push(Election {
+                name,
+                vacant: counts[1] == 0,
+                term,
+                candidates: counts[2] as i64,
+                placements: Vec::new(),
+            });
         }
         Ok(elections)
     }

@@ -5,7 +5,7 @@
 //! complete no further one. This is the view change of Viewstamped Replication. No timer may
 //! therefore replace a report.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tenure_proto::tenure::v1::{Candidate, FinalRank, RankReport};
 
@@ -66,6 +66,10 @@ impl<'a> Reports<'a> {
         let count =
             if planted::is(Bug::DoubleReport) { self.reported.len() } else { ids(&self.reported).len() };
         self.reported.first().copied().filter(|_| count >= self.quorum && self.unlisted_ahead().is_none())
+    }
+
+    pub(super) fn quorum(&self) -> usize {
+        self.quorum
     }
 
     pub fn includes(&self, candidate: &Candidate) -> bool {
@@ -141,8 +145,23 @@ impl<'a> Reports<'a> {
             none_from(&ids(&listed), "ineligible"),
             none_from(&ids(&unlisted), "not in the list of replicas"),
             none_from(&absent, "not standing"),
+            self.describe_declines(),
         ]
         .concat()
+    }
+
+    /// Lists the reasons that candidates give for declining, each after a semicolon.
+    pub fn describe_declines(&self) -> String {
+        let mut by_reason: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+        for candidate in self.ineligible.iter().filter(|one| !one.decline_reason.is_empty()) {
+            by_reason.entry(&candidate.decline_reason).or_default().insert(&candidate.id);
+        }
+
+        let describe = |(reason, ids): (&&str, &BTreeSet<&str>)| {
+            let verb = if ids.len() == 1 { "declines" } else { "decline" };
+            format!("; {} {verb}: {reason}", list(ids))
+        };
+        by_reason.iter().take(NAMED_MAX).map(describe).collect()
     }
 
     fn standing(&self) -> BTreeSet<&'a str> {
@@ -164,7 +183,7 @@ fn ids<'a: 'b, 'b>(candidates: impl IntoIterator<Item = &'b &'a Candidate>) -> B
     candidates.into_iter().map(|candidate| candidate.id.as_str()).collect()
 }
 
-fn list(ids: &BTreeSet<&str>) -> String {
+pub(super) fn list(ids: &BTreeSet<&str>) -> String {
     let named = ids.iter().copied().take(NAMED_MAX).collect::<Vec<_>>().join(", ");
     match ids.len().saturating_sub(NAMED_MAX) {
         0 => named,

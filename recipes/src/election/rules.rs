@@ -1,6 +1,8 @@
 //! The rules of an election as pure functions from its state to a transition or an outcome. They
 //! cover succession, pauses, resignation, deposition and switchover.
 
+use std::ops::ControlFlow;
+
 use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::revocation::Cause;
 use tenure_proto::tenure::v1::transfer_event::{Phase, Reason};
@@ -40,6 +42,8 @@ pub(super) enum TransferStatus {
     /// The request itself has elected the target, for this epoch.
     Elected(Epoch),
     Rejected(Reason),
+    /// A rejection with its particulars, as a sentence.
+    Explained(Reason, String),
 }
 
 /// Returns the transition that is due without a request, if there is one.
@@ -59,7 +63,11 @@ pub(super) fn resign(state: &State, request: &ElectionResignRequest) -> Verdict<
 
     let handover = state.handover.as_ref().map(|handover| &handover.value);
     let handover_target = state.handover_target();
-    let names_successor = !request.successor_id.is_empty();
+    // A leader that only repeats the request's target also accepts its alternatives.
+    let has_alternatives = |handover: &Handover| {
+        handover.to_candidate_id == request.successor_id && !handover.alternative_session_ids.is_empty()
+    };
+    let names_successor = !request.successor_id.is_empty() && !handover.is_some_and(has_alternatives);
     let designated = if names_successor {
         state.find_eligible(&request.successor_id, SessionId(request.successor_session_id))
     } else {
@@ -166,62 +174,90 @@ pub(super) fn kill(state: &State, token: Token, ended: &Ended) -> Verdict<()> {
     Verdict::Apply(Box::new(remove_leader(state, ending, &ended.by, ended.skip_delay)), ())
 }
 
-/// Decides an operator's request to transfer leadership to a candidate.
-pub(super) fn switch_over(state: &State, request: &TransferRequest) -> Verdict<TransferStatus> {
+/// Returns the term that a transfer would end, or the outcome if that does not depend on the candidates.
+pub(super) fn term_to_transfer<'a>(
+    state: &'a State,
+    request: &TransferRequest,
+) -> ControlFlow<TransferStatus, &'a ElectionTerm> {
     // A repeated request returns the state of its switchover.
     let has_same_id = |handover: &Handover| handover.transfer_id == request.transfer_id;
     let is_requested =
         |stored: &&StoredValue<EndedTransfer>| stored.value.handover.as_ref().is_some_and(has_same_id);
     if let Some(ended) = state.transfers.iter().find(is_requested) {
-        return Verdict::Respond(TransferStatus::Finished(ended.value.clone()));
+        return ControlFlow::Break(TransferStatus::Finished(ended.value.clone()));
     }
 
     match &state.handover {
         Some(handover) if has_same_id(&handover.value) => {
-            return Verdict::Respond(TransferStatus::InProgress(handover.value.clone()));
+            return ControlFlow::Break(TransferStatus::InProgress(handover.value.clone()));
         }
         // An operator's switchover replaces a preemption, but not another operator's.
         Some(handover) if !handover.value.preemption => {
-            return Verdict::Respond(TransferStatus::Rejected(Reason::Busy));
+            return ControlFlow::Break(TransferStatus::Rejected(Reason::Busy));
         }
         Some(_) | None => {}
     }
 
     if request.epoch.is_some_and(|epoch| Epoch(epoch) != state.epoch()) {
-        return Verdict::Respond(TransferStatus::Rejected(Reason::Superseded));
+        return ControlFlow::Break(TransferStatus::Rejected(Reason::Superseded));
     }
     let Some(term) = state.leading() else {
-        return Verdict::Respond(TransferStatus::Rejected(Reason::NoLeader));
+        return ControlFlow::Break(TransferStatus::Rejected(Reason::NoLeader));
     };
 
     let id = &request.to_candidate_id;
     let session = request.session();
     let is_target = |leader: &Candidate| leader.id == *id && session.selects(leader.session());
     if term.leader.as_ref().is_some_and(is_target) {
-        return Verdict::Respond(TransferStatus::AlreadyLeader(Box::new(term.clone())));
+        return ControlFlow::Break(TransferStatus::AlreadyLeader(Box::new(term.clone())));
     }
-    let Some(target) = state.find_eligible(id, session) else {
-        return Verdict::Respond(TransferStatus::Rejected(Reason::TargetGone));
+    ControlFlow::Continue(term)
+}
+
+/// Decides an operator's request to transfer leadership to a candidate, without asking anybody.
+pub(super) fn switch_over(state: &State, request: &TransferRequest) -> Verdict<TransferStatus> {
+    let term = match term_to_transfer(state, request) {
+        ControlFlow::Continue(term) => term,
+        ControlFlow::Break(status) => return Verdict::Respond(status),
     };
+    let target = match request.to_candidate_id.as_str() {
+        "" => state.best_candidate().filter(|best| !best.value.drained).ok_or(Reason::NoSuccessor),
+        id => state.find_eligible(id, request.session()).ok_or(Reason::TargetGone),
+    };
+    let target = match target {
+        Ok(target) => &target.value,
+        Err(reason) => return Verdict::Respond(TransferStatus::Rejected(reason)),
+    };
+
     if !state.reports().is_attainable(term.leader.as_ref()) {
         return Verdict::Respond(TransferStatus::Rejected(Reason::TooFewReports));
     }
-    if let Some(reason) = objection(state, &target.value).filter(|_| !request.confirmed) {
+    if let Some(reason) = objection(state, target).filter(|_| !request.confirmed) {
         return Verdict::Respond(TransferStatus::Rejected(reason));
     }
+    start_handover(handover_to(target, term, request))
+}
 
-    let deadline_s = if request.deadline_s == 0 { DEADLINE_S } else { request.deadline_s };
-    let handover = Handover {
+/// Returns the time in seconds that a transfer may take.
+pub(super) fn deadline_s(request: &TransferRequest) -> i64 {
+    if request.deadline_s == 0 { DEADLINE_S } else { request.deadline_s }
+}
+
+pub(super) fn handover_to(target: &Candidate, term: &ElectionTerm, request: &TransferRequest) -> Handover {
+    Handover {
         transfer_id: request.transfer_id.clone(),
         epoch: term.epoch,
-        to_candidate_id: target.value.id.clone(),
-        to_session_id: target.value.session_id,
-        deadline_s,
+        to_candidate_id: target.id.clone(),
+        to_session_id: target.session_id,
+        deadline_s: deadline_s(request),
         force: request.force,
         requested_by: request.requested_by.clone(),
-        preemption: false,
         skip_delay: request.skip_delay,
-    };
+        ..Handover::default()
+    }
+}
+
+pub(super) fn start_handover(handover: Handover) -> Verdict<TransferStatus> {
     Verdict::Apply(Box::new(request_handover(handover.clone())), TransferStatus::InProgress(handover))
 }
 
@@ -234,10 +270,18 @@ fn objection(state: &State, target: &Candidate) -> Option<Reason> {
         return Some(Reason::QuorumNeedsLeader);
     }
 
+    would_be_preempted(state, target).then_some(Reason::WouldBePreempted)
+}
+
+/// Returns whether the policy would replace `target` with another candidate, or with the present leader.
+pub(super) fn would_be_preempted(state: &State, target: &Candidate) -> bool {
+    if !state.policy.preempts {
+        return false;
+    }
+
+    let leader = state.last_leader().filter(|_| !state.is_leader_drained());
     let mut rivals = state.candidates.iter().map(|stored| &stored.value).chain(leader);
-    let is_preferred =
-        |rival: &Candidate| rival.priority > target.priority && state.policy.is_eligible(rival);
-    (state.policy.preempts && rivals.any(is_preferred)).then_some(Reason::WouldBePreempted)
+    rivals.any(|rival| rival.priority > target.priority && !rival.drained && state.policy.is_eligible(rival))
 }
 
 /// Decides an operator's request to end one vacancy without the quorum. A repeated request finds that its
@@ -316,7 +360,7 @@ fn due_preemption(state: &State, term: &ElectionTerm) -> Option<Transition> {
         return None;
     }
 
-    let best = state.best_candidate()?;
+    let best = state.best_candidate().filter(|best| !best.value.drained)?;
     let leader = term.leader.as_ref()?;
     if best.value.priority <= leader.priority
         || (state.policy.has_quorum() && !may_win(state, &best.value, leader))
@@ -334,7 +378,7 @@ fn due_preemption(state: &State, term: &ElectionTerm) -> Option<Transition> {
         force: true,
         requested_by: "policy".to_owned(),
         preemption: true,
-        skip_delay: false,
+        ..Handover::default()
     }))
 }
 
@@ -400,8 +444,8 @@ fn fill_vacancy(state: &State) -> Transition {
     if state.policy.has_quorum() { elect_by_quorum(state) } else { elect_successor(state) }
 }
 
-/// Elects the candidate with the greatest final rank, once enough have reported. The target of a
-/// switchover is awaited until the deadline, and wins a tie.
+/// Elects the candidate with the greatest final rank, once enough have reported. The targets of a
+/// switchover are awaited until the deadline, and win a tie.
 fn elect_by_quorum(state: &State) -> Transition {
     let reports = state.reports();
     let winner = reports.winner().and_then(|winner| state.find_eligible(&winner.id, winner.session()));
@@ -412,21 +456,26 @@ fn elect_by_quorum(state: &State) -> Transition {
         Transition { handover, ..transition }
     };
 
-    let Some(target) = state.handover_target() else {
+    let (reported, silent): (Vec<_>, Vec<_>) =
+        state.handover_targets().partition(|target| reports.includes(&target.value));
+    if reported.is_empty() && silent.is_empty() {
         return elect(winner, state.handover.as_ref().map(|_| aborted(Reason::TargetGone)));
-    };
-    let has_reported = reports.includes(&target.value);
+    }
+    if let Some(target) =
+        winner.and_then(|winner| reported.iter().find(|target| target.value.rank >= winner.value.rank))
+    {
+        let end = state.last.as_ref().map(|last| last.value.end());
+        let was_voluntary = matches!(end, Some(End::Transferred | End::Closed));
+        let phase = if was_voluntary { Phase::Committed } else { Phase::Forced };
+        return elect(Some(target), Some(HandoverChange::End(phase, Reason::None)));
+    }
+
     let reason = match winner {
-        Some(winner) if has_reported && target.value.rank >= winner.value.rank => {
-            let end = state.last.as_ref().map(|last| last.value.end());
-            let was_voluntary = matches!(end, Some(End::Transferred | End::Closed));
-            let phase = if was_voluntary { Phase::Committed } else { Phase::Forced };
-            return elect(Some(target), Some(HandoverChange::End(phase, Reason::None)));
-        }
-        Some(_) if has_reported => Reason::TargetBehind,
+        Some(_) if silent.is_empty() => Reason::TargetBehind,
         _ if state.is_running(Timer::Deadline) => return Transition::default(),
-        _ if has_reported => Reason::TooFewReports,
-        _ => Reason::TargetSilent,
+        _ if reported.is_empty() => Reason::TargetSilent,
+        Some(_) => Reason::TargetBehind,
+        None => Reason::TooFewReports,
     };
     elect(winner, Some(aborted(reason)))
 }

@@ -2,6 +2,7 @@
 //! Pure: callers run the transaction that reads the state.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use prost::Message;
 use tenure_proto::etcdserverpb::TxnRequest;
@@ -9,12 +10,14 @@ use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::election_policy::{Preemption, Replicas};
 use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::{
-    Candidate, ElectionPolicy, ElectionTerm, EndedTransfer, Handover, RankReport,
+    Candidate, ElectionPolicy, ElectionTerm, EndedTransfer, Handover, HostDrain, RankReport,
 };
 
 use super::eligibility::Eligibility;
 use super::keys::{KeyRole, Keys, Timer};
+use super::placement;
 use super::quorum::Reports;
+use crate::drained_hosts;
 use crate::numbers::{Epoch, HasEpoch, HasSession, HasToken, SessionId, Token};
 use crate::planted::{self, Bug};
 use crate::primitives::Failure;
@@ -39,6 +42,10 @@ pub(super) struct State {
     pub last: Option<StoredValue<ElectionTerm>>,
     /// The latest term's holder key exists, so its leader has a session.
     pub has_leader: bool,
+    /// The value of that key, which has the leader's questions.
+    pub holder: Option<StoredValue<Candidate>>,
+    /// The names of the hosts whose kept drains include elections. Read only with all candidates.
+    pub drained_hosts: BTreeSet<String>,
     /// In order of election, including candidates that are not eligible. Complete only if the
     /// read's [`Candidates`] say so.
     pub candidates: Vec<StoredValue<Candidate>>,
@@ -108,7 +115,7 @@ pub(super) struct Policy {
 
 impl State {
     /// Returns the transaction that reads the state.
-    pub(super) fn read_txn(keys: &Keys, candidates: Candidates<'_>) -> TxnRequest {
+    pub(super) fn read_txn(keys: &Keys, candidates: Candidates<'_>, with_drains: bool) -> TxnRequest {
         let reads = || {
             Reads::default()
                 .keys([keys.policy(), keys.latest_term(), keys.handover(), keys.settling()])
@@ -117,9 +124,14 @@ impl State {
                 .full_range(keys.transfers())
         };
 
+        let with_all = || {
+            let reads = reads().full_range(keys.candidates());
+            if with_drains { reads.full_range(drained_hosts::of_all_services()) } else { reads }
+        };
+
         let mut txn = TxnRequest::default();
         let success = match candidates {
-            Candidates::All => reads().full_range(keys.candidates()),
+            Candidates::All => with_all(),
             Candidates::One(id, session) => reads().key(keys.candidate(id, session)),
             Candidates::None => reads(),
             Candidates::IfVacant => {
@@ -129,7 +141,7 @@ impl State {
                 let mut step = Step::default();
                 step.require_empty(from, to);
                 txn = TxnRequest { failure: reads().into_operations(), ..step.into_txn() };
-                reads().full_range(keys.candidates())
+                with_all()
             }
         };
         TxnRequest { success: success.into_operations(), ..txn }
@@ -147,9 +159,12 @@ impl State {
                 continue;
             }
             match keys.parse_role(&kv.key) {
-                Some(KeyRole::Leader(epoch)) => leader_epoch = Some(epoch),
+                Some(KeyRole::Leader(epoch)) => {
+                    leader_epoch = Some(epoch);
+                    state.holder = decode_stored(&kv).ok();
+                }
                 Some(role) => state.insert(role, &kv)?,
-                None => {}
+                None => state.insert_drain(&kv),
             }
         }
 
@@ -157,13 +172,28 @@ impl State {
         // Only the leader key of the latest term counts.
         state.has_leader =
             leader_epoch.is_some() && leader_epoch == state.last.as_ref().map(|last| last.value.epoch());
+        if !state.drained_hosts.is_empty() {
+            for StoredValue { value: candidate, .. } in &mut state.candidates {
+                candidate.drained =
+                    placement::of_candidate(candidate).iter().any(|host| state.drained_hosts.contains(host));
+            }
+        }
         state.candidates.sort_by_key(|candidate| sort_key(&candidate.value));
         if state.policy.has_quorum() && !planted::is(Bug::PriorityFirst) {
-            // The sort is stable, so priority and age still decide among equal ranks.
+            // The sort is stable, so drains, priority and age still decide among equal ranks.
             state.candidates.sort_by_key(|candidate| Reverse(candidate.value.rank));
         }
         state.transfers.sort_by_key(|transfer| transfer.mod_revision);
         Ok(state)
+    }
+
+    /// Adds the names of a host if `kv` is its drain. A damaged drain must not stop every election.
+    fn insert_drain(&mut self, kv: &KeyValue) {
+        if kv.key.starts_with(&drained_hosts::of_all_services().0)
+            && let Ok(HostDrain { host, aliases, elections: true, .. }) = decode(kv)
+        {
+            self.drained_hosts.extend(aliases.into_iter().chain([host]));
+        }
     }
 
     /// Decodes one key into the field for its role.
@@ -232,6 +262,12 @@ impl State {
         }
     }
 
+    pub(super) fn is_leader_drained(&self) -> bool {
+        self.leading().is_some_and(|term| {
+            placement::of_leader(term).iter().any(|host| self.drained_hosts.contains(host))
+        })
+    }
+
     pub(super) fn is_running(&self, timer: Timer) -> bool {
         self.timers.contains(&timer)
     }
@@ -269,10 +305,23 @@ impl State {
         })
     }
 
-    /// Returns the target of the switchover in progress if it is still eligible.
+    /// Returns the first of [`State::handover_targets`].
     pub(super) fn handover_target(&self) -> Option<&StoredValue<Candidate>> {
-        let handover = &self.handover.as_ref()?.value;
-        self.find_eligible(&handover.to_candidate_id, handover.session())
+        self.handover_targets().next()
+    }
+
+    /// Returns the eligible candidates that would complete the switchover in progress: its target,
+    /// and then its alternatives in the order of election.
+    pub(super) fn handover_targets(&self) -> impl Iterator<Item = &StoredValue<Candidate>> {
+        self.handover.iter().flat_map(|StoredValue { value: handover, .. }| {
+            let alternatives = self.candidates.iter().filter(|StoredValue { value: candidate, .. }| {
+                let is_last_leader = self.last_leader().is_some_and(|leader| is_same(leader, candidate));
+                handover.alternative_session_ids.contains(&candidate.session_id)
+                    && !is_last_leader
+                    && self.policy.is_eligible(candidate)
+            });
+            self.find_eligible(&handover.to_candidate_id, handover.session()).into_iter().chain(alternatives)
+        })
     }
 
     /// Returns the report that a final rank after the latest term has.
@@ -374,9 +423,13 @@ impl Policy {
     }
 }
 
-/// Sorts by greater priority, then greater rank, then age.
-fn sort_key(candidate: &Candidate) -> (Reverse<i32>, Reverse<i64>, i64) {
-    (Reverse(candidate.priority), Reverse(candidate.rank), candidate.since_revision)
+/// Sorts drained candidates last, and then by greater priority, greater rank and age.
+fn sort_key(candidate: &Candidate) -> (bool, Reverse<i32>, Reverse<i64>, i64) {
+    (candidate.drained, Reverse(candidate.priority), Reverse(candidate.rank), candidate.since_revision)
+}
+
+pub(super) fn is_same(left: &Candidate, right: &Candidate) -> bool {
+    left.id == right.id && left.session_id == right.session_id
 }
 
 /// Decodes the latest term and fills in the token. The token is the revision that started the term,

@@ -2,20 +2,24 @@
 //! outcome are keys, so a call with the same id can continue after the stream broke.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use tenure_proto::tenure::v1::transfer_event::{Phase, Reason};
 use tenure_proto::tenure::v1::{ElectionTerm, EndedTransfer, Handover, TransferEvent, TransferRequest};
 
-use super::Elections;
 use super::campaign::changed_keys;
 use super::keys::{KeyRole, Keys};
+use super::poll::{Next, Poll};
 use super::rules::{self, TransferStatus, Verdict};
 use super::state;
 use super::validate;
-use crate::numbers::{HasSession, SessionId, Token};
+use super::{Attempts, Elections};
+use crate::attempt::Attempt;
+use crate::level;
+use crate::numbers::Token;
 use crate::primitives::{Change, Changes, Failure, Primitives};
 use crate::reads::{header, read_keys};
-use crate::refusal::Error;
+use crate::refusal::{self, Error, Refusal};
 
 /// A switchover being followed. Dropping it does not end the switchover.
 #[derive(Debug)]
@@ -33,35 +37,81 @@ pub struct TransferProgress<P: Primitives> {
 }
 
 impl<P: Primitives> Elections<P> {
-    /// Returns the sessions of the candidates for which the request would stop the leader, and the revision
-    /// of the read. There are none if it would be rejected, or is a repetition.
-    pub async fn transfer_targets(&self, request: &TransferRequest) -> Result<(Vec<SessionId>, i64), Error> {
-        validate::transfer(request)?;
-        let state = self.read(&self.keys(&request.name), state::Candidates::All).await?;
-
-        let would_start = |session: &SessionId| {
-            let pinned = TransferRequest { to_session_id: session.0, ..request.clone() };
-            request.session().selects(*session)
-                && matches!(rules::switch_over(&state, &pinned), Verdict::Apply(..))
-        };
-        // A restarted candidate stands twice until its former session has expired.
-        let named = state.candidates.iter().filter(|one| one.value.id == request.to_candidate_id);
-        let mut sessions: Vec<SessionId> = named.map(|one| one.value.session()).filter(would_start).collect();
-        if request.accept_loss || !matches!(rules::switch_over(&state, request), Verdict::Apply(..)) {
-            sessions.clear();
-        }
-
-        if !sessions.is_empty() && state.quorum_needs_leader() {
-            self.primitives.check_space(0).await?;
-        }
-        Ok((sessions, state.revision))
+    /// Begins the questions that precede a switchover. Continue with [`Elections::advance`].
+    pub async fn poll(&self, request: &TransferRequest) -> Result<Poll, Error> {
+        self.check_transfer(request)?;
+        let state = self.read(&self.keys(&request.name), state::Candidates::None).await?;
+        Ok(Poll::new(request, &state))
     }
 
-    /// Starts a switchover, or follows the one with the same id.
-    pub async fn transfer(&self, request: &TransferRequest) -> Result<TransferProgress<P>, Error> {
-        // This validates the request, and checks that the leader has space to stand again.
-        self.transfer_targets(request).await?;
+    /// Starts or rejects a switchover if the answers after `waited` allow that. Otherwise asks the
+    /// questions that are due, and returns `None`. `waited` is zero in the first call.
+    pub async fn advance(
+        &self,
+        poll: &mut Poll,
+        waited: Duration,
+    ) -> Result<Option<TransferProgress<P>>, Error> {
+        let keys = self.keys(&poll.request.name);
+        let state = self.read(&keys, state::Candidates::All).await?;
 
+        let next = poll.next(&state, waited);
+        if !matches!(next, Next::Decide(Verdict::Respond(_))) && poll.request.leave_hosts.is_empty() {
+            self.check_space_to_return(&state).await?;
+        }
+        let (status, revision) = match next {
+            Next::Ask(candidates) => {
+                self.ask(&keys, &state, &candidates).await?;
+                return Ok(None);
+            }
+            Next::Decide(Verdict::Respond(status)) => (status, state.revision),
+            Next::Decide(Verdict::Apply(transition, status)) => {
+                let mut attempts = Attempts::default();
+                let result = self.try_transition(&keys, &state, &transition, &attempts).await;
+                let Attempt::Done(revision) = attempts.record(&keys, result)? else { return Ok(None) };
+                (status, revision)
+            }
+        };
+        self.follow_transfer(&poll.request, status, revision).await.map(Some)
+    }
+
+    /// Starts a switchover without asking any candidate, or follows the one with the same id.
+    pub async fn transfer(&self, request: &TransferRequest) -> Result<TransferProgress<P>, Error> {
+        self.check_transfer(request)?;
+        let keys = self.keys(&request.name);
+        let state = self.read(&keys, state::Candidates::All).await?;
+        if !request.accept_loss && matches!(rules::switch_over(&state, request), Verdict::Apply(..)) {
+            self.check_space_to_return(&state).await?;
+        }
+
+        let rule = if request.accept_loss { rules::accept_loss } else { rules::switch_over };
+        let decision = self.decide(&keys, |state| rule(state, request)).await?;
+        self.follow_transfer(request, decision.outcome, decision.revision).await
+    }
+
+    fn check_transfer(&self, request: &TransferRequest) -> Result<(), Refusal> {
+        validate::transfer(request)?;
+        let current = self.primitives.feature_level();
+        if request.to_candidate_id.is_empty() && current < level::MOVES {
+            let text = format!(
+                "a transfer without a target needs feature level {}, and the cluster has {current}; name the target",
+                level::MOVES
+            );
+            return Err(Refusal::new(refusal::Reason::Invalid, text));
+        }
+        Ok(())
+    }
+
+    /// Fails if the quorum needs the leader, and a full store would keep it from standing again.
+    async fn check_space_to_return(&self, state: &state::State) -> Result<(), Failure> {
+        if state.quorum_needs_leader() { self.primitives.check_space(0).await } else { Ok(()) }
+    }
+
+    async fn follow_transfer(
+        &self,
+        request: &TransferRequest,
+        status: TransferStatus,
+        revision: i64,
+    ) -> Result<TransferProgress<P>, Error> {
         let mut progress = TransferProgress {
             elections: self.clone(),
             keys: self.keys(&request.name),
@@ -72,10 +122,7 @@ impl<P: Primitives> Elections<P> {
             finished: false,
             revision: 0,
         };
-
-        let rule = if request.accept_loss { rules::accept_loss } else { rules::switch_over };
-        let decision = self.decide(&progress.keys, |state| rule(state, request)).await?;
-        progress.begin(decision.outcome, decision.revision).await?;
+        progress.begin(status, revision).await?;
         Ok(progress)
     }
 }
@@ -134,6 +181,10 @@ impl<P: Primitives> TransferProgress<P> {
             TransferStatus::Rejected(reason) => {
                 self.finished = true;
                 TransferEvent { phase: Phase::Aborted.into(), reason: reason.into(), ..base }
+            }
+            TransferStatus::Explained(reason, detail) => {
+                self.finished = true;
+                TransferEvent { phase: Phase::Aborted.into(), reason: reason.into(), detail, ..base }
             }
         };
 
@@ -220,6 +271,7 @@ fn outcome_event(ended: EndedTransfer, token: Token, revision: i64) -> TransferE
         epoch: if succeeded { ended.epoch } else { 0 },
         token: if succeeded { token.0 } else { 0 },
         handover: ended.handover,
+        detail: String::new(),
     }
 }
 

@@ -71,7 +71,8 @@ impl Transition {
     /// Returns the term to start. Its token is the revision of the transaction, which is not known
     /// yet.
     pub(super) fn next_term(&self, state: &State) -> Option<ElectionTerm> {
-        let leader = self.start.as_ref()?.candidate.value.clone();
+        let elected = self.start.as_ref()?.candidate.value.clone();
+        let leader = Candidate { question: 0, answered: 0, drained: false, ..elected };
         let value = leader.value.clone();
         let previous =
             self.latest_term(state).filter(|_| !planted::is(Bug::ForgottenFailures)).unwrap_or_default();
@@ -282,11 +283,20 @@ impl Transition {
                 step.delete(keys.handover());
                 step.delete(keys.timer(Timer::Deadline));
 
+                // The record names the alternative that was elected instead of the target.
+                let mut ended = Handover { alternative_session_ids: Vec::new(), ..handover.value.clone() };
+                if let Some(Start { candidate, .. }) =
+                    self.start.as_ref().filter(|_| *phase != Phase::Aborted)
+                {
+                    ended.to_candidate_id.clone_from(&candidate.value.id);
+                    ended.to_session_id = candidate.value.session_id;
+                }
+
                 let record = EndedTransfer {
                     phase: (*phase).into(),
                     reason: (*reason).into(),
                     epoch: self.epoch(state).0,
-                    handover: Some(handover.value.clone()),
+                    handover: Some(ended),
                 };
                 step.put(keys.transfer(&handover.value.transfer_id), &record, NO_LEASE);
                 trim_transfers(keys, state, &handover.value.transfer_id, step);

@@ -77,7 +77,18 @@ pub(super) fn transfer(request: &TransferRequest) -> Result<(), Refusal> {
     name(&request.name)?;
     check::id("transfer", &request.transfer_id)?;
     check::printable(Reason::IdInvalid, "the transfer id", &request.transfer_id)?;
-    check::id("candidate", &request.to_candidate_id)?;
+    check::optional_id("candidate", &request.to_candidate_id)?;
+    check::hosts(&request.leave_hosts, crate::drained_hosts::NAMES_MAX)?;
+    let is_named = !request.to_candidate_id.is_empty();
+    if !is_named && (request.accept_loss || request.to_session_id != 0) {
+        return Err(Refusal::new(Reason::Invalid, "accept_loss and to_session_id need to_candidate_id"));
+    }
+    if !request.leave_hosts.is_empty() && (is_named || request.skip_delay) {
+        return Err(Refusal::new(
+            Reason::Invalid,
+            "leave_hosts cannot be combined with a target or skip_delay",
+        ));
+    }
     check::optional_id("requester", &request.requested_by)?;
     if request.accept_loss && request.epoch.is_none() {
         let text =

@@ -18,39 +18,21 @@ use tenure_proto::tenure::v1::{
 };
 
 use super::hosts::host_names;
-use super::keys::Range;
 use super::{Attempts, Registry, validate};
 use crate::check;
-use crate::key::ROOT;
+use crate::drained_hosts;
 use crate::primitives::{NO_LEASE, Primitives};
 use crate::reads::{header, range_request, read_keys};
 use crate::refusal::{Error, Reason, Refusal};
 use crate::step::Step;
 
-const HOSTS: &str = "hosts";
-const ALL_SERVICES: &str = "all";
-const ONE_SERVICE: &str = "service";
-
 /// Maximum number of drains for all services, and separately of those for one service, so that
 /// limited users cannot use up those of `root`.
 const DRAINS_MAX: i64 = 2_000;
 
-/// Returns the key of a [`HostDrain`]. `host` is normalized; an empty `service` means all.
-pub fn host_drain_key(service: &str, host: &str) -> Vec<u8> {
-    match service {
-        "" => ROOT.key(&[HOSTS, ALL_SERVICES, host]),
-        _ => ROOT.key(&[HOSTS, ONE_SERVICE, service, host]),
-    }
-}
-
-/// Returns the range of the keys of all kept drains.
-pub fn host_drain_range() -> Range {
-    ROOT.below(&[HOSTS])
-}
-
 /// Returns the keys of the drains that would apply to a registration.
 pub(super) fn keys_for(registration: &Registration) -> Vec<Vec<u8>> {
-    let keys = |host: String| ["", &registration.service].map(|service| host_drain_key(service, &host));
+    let keys = |host: String| ["", &registration.service].map(|service| drained_hosts::key(service, &host));
     host_names(registration).into_iter().flat_map(keys).collect()
 }
 
@@ -84,10 +66,12 @@ impl<P: Primitives> Registry<P> {
     /// Stores or deletes a host's drain. Registered instances are not changed.
     pub async fn set_host_drain(&self, request: SetHostDrainRequest) -> Result<SetHostDrainResponse, Error> {
         validate::set_host_drain(&request)?;
-        let SetHostDrainRequest { host, service, reason, undrain } = request;
+        let SetHostDrainRequest { host, service, reason, undrain, elections, aliases } = request;
         let host = normalize_host(&host);
-        let key = host_drain_key(&service, &host);
-        let mut drain = HostDrain { host, service, reason, since_unix_ms: self.now_unix_ms() };
+        let key = drained_hosts::key(&service, &host);
+        let aliases = aliases.iter().filter(|_| elections).map(|alias| normalize_host(alias)).collect();
+        let mut drain =
+            HostDrain { host, service, reason, since_unix_ms: self.now_unix_ms(), elections, aliases };
 
         let mut attempts = Attempts::default();
         loop {
@@ -98,6 +82,12 @@ impl<P: Primitives> Registry<P> {
                 step.delete(key.clone());
             } else if let Some(earlier) = stored.as_ref().and_then(decode) {
                 drain.since_unix_ms = earlier.since_unix_ms;
+                // Only an undrain brings the candidates back, and the instances that showed an alias may be gone.
+                drain.elections |= earlier.elections;
+                let known: Vec<String> =
+                    earlier.aliases.into_iter().filter(|alias| !drain.aliases.contains(alias)).collect();
+                drain.aliases.extend(known);
+                drain.aliases.truncate(drained_hosts::NAMES_MAX - 1);
                 step.put(key.clone(), &drain, NO_LEASE);
             } else {
                 check::printable(Reason::Invalid, "the host", &drain.host)?;
@@ -118,8 +108,11 @@ impl<P: Primitives> Registry<P> {
     async fn check_room_for(&self, drain: &HostDrain) -> Result<(), Error> {
         self.primitives.check_space(drain.encoded_len()).await?;
 
-        let scope = if drain.service.is_empty() { ALL_SERVICES } else { ONE_SERVICE };
-        let range = ROOT.below(&[HOSTS, scope]);
+        let range = if drain.service.is_empty() {
+            drained_hosts::of_all_services()
+        } else {
+            drained_hosts::of_service("")
+        };
         let request = RangeRequest { count_only: true, ..range_request(range) };
         if self.primitives.range(request).await?.count >= DRAINS_MAX {
             let text =
@@ -135,10 +128,10 @@ impl<P: Primitives> Registry<P> {
         request: ListHostDrainsRequest,
     ) -> Result<ListHostDrainsResponse, Error> {
         let range = if request.service.is_empty() {
-            host_drain_range()
+            drained_hosts::range()
         } else {
             validate::service(&request.service)?;
-            ROOT.below(&[HOSTS, ONE_SERVICE, &request.service])
+            drained_hosts::of_service(&request.service)
         };
 
         let response = self.primitives.range(range_request(range)).await?;

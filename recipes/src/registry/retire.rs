@@ -8,7 +8,6 @@ use tenure_proto::registry::normalize_host;
 use tenure_proto::tenure::v1::retire_response::Outcome;
 use tenure_proto::tenure::v1::{HostDrain, InstanceRecord, Registration};
 
-use super::host_drains::host_drain_range;
 use super::hosts::{HostIndex, host_names};
 use super::instance::StoredInstance;
 use super::keys::{self, InstanceKey, ParsedKey, Range};
@@ -136,7 +135,7 @@ impl<P: Primitives> Registry<P> {
     /// Deletes the selected kept drains, and returns whether there were any.
     async fn delete_host_drains(&self, is_selected: impl Fn(HostDrain) -> bool) -> Result<bool, Failure> {
         let mut drains = Vec::new();
-        self.visit(&host_drain_range(), |kv| drains.push(kv)).await?;
+        self.visit(&crate::drained_hosts::range(), |kv| drains.push(kv)).await?;
         drains.retain(|kv| HostDrain::decode(kv.value.clone()).is_ok_and(&is_selected));
 
         for kv in &drains {

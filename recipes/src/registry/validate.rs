@@ -167,6 +167,10 @@ fn check_drain(drain: &Drain) -> Validation {
 }
 
 pub fn set_host_drain(request: &SetHostDrainRequest) -> Validation {
+    if request.elections && !request.service.is_empty() {
+        return Err(Refusal::new(Reason::Invalid, "a drain for one service cannot include elections"));
+    }
+    check::hosts(&request.aliases, crate::drained_hosts::NAMES_MAX - 1)?;
     check::host(&request.host)?;
     if normalize_host(&request.host).is_empty() {
         return Err(invalid("`host` is required"));

@@ -6,6 +6,7 @@ mod costs;
 mod exhaustive;
 mod fixture;
 mod model;
+mod moves;
 mod problems;
 mod quorum;
 mod races;

@@ -11,6 +11,7 @@ import { countsOf } from "./registry.js";
  * @property {any[]} drains the kept drains under any of its names
  * @property {{name: string, holder: any}[]} locks
  * @property {any[]} terms elections that it leads
+ * @property {Map<string, string[]>} elections those in which it leads or is eligible, each with the names under which it does
  * @property {any[]} lostTerms elections that have had no leader since its session expired
  */
 
@@ -39,7 +40,7 @@ export function hostsOf({ services = [], locks = [], elections = [], drains = []
   /** @type {Map<string, Host>} */
   const hosts = new Map();
   const named = (/** @type {string} */ name, isAlias = false) => {
-    const host = hosts.get(name) ?? { name, isAlias, instances: [], drains: [], locks: [], terms: [], lostTerms: [] };
+    const host = hosts.get(name) ?? { name, isAlias, instances: [], drains: [], locks: [], terms: [], elections: new Map(), lostTerms: [] };
     host.isAlias &&= isAlias;
     hosts.set(name, host);
     return host;
@@ -62,7 +63,14 @@ export function hostsOf({ services = [], locks = [], elections = [], drains = []
     for (const holder of holders) locate(holder)[0]?.locks.push({ name, holder });
   }
   for (const election of elections) {
-    const { vacant, term } = election;
+    const { name, vacant, term } = election;
+    // An election that is listed by its name has no placements.
+    const placements = election.placements ?? (vacant ? [] : [{ hosts: [normalizeHost(term?.leader?.labels?.host ?? "")] }]);
+    for (const { hosts: [own] = [], ineligible } of placements) {
+      const host = ineligible ? undefined : locate({ labels: { host: own } })[0];
+      host?.elections.set(name, [...new Set([...(host.elections.get(name) ?? [host.name]), own])]);
+    }
+
     if (!vacant) locate(term?.leader)[0]?.terms.push(election);
     else if (term?.end === "SESSION_EXPIRED") locate(term.leader)[0]?.lostTerms.push(election);
   }

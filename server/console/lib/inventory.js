@@ -12,7 +12,7 @@ import { loadServices } from "./registry.js";
  */
 export async function loadInventory(context, signal) {
   const isLed = !context.cluster.isLeaderless;
-  const lists = await Promise.all([loadServices(context, signal), isLed ? loadElections(context, signal) : undefined, isLed ? loadLocks(context, signal) : undefined]);
+  const lists = await Promise.all([loadServices(context, signal), isLed ? loadElections(context, signal, undefined, true) : undefined, isLed ? loadLocks(context, signal) : undefined]);
 
   const [services, elections, locks] = lists;
   return { services: services.items, elections: elections?.items, locks: locks?.items, isCut: lists.some((list) => list?.isCut) };

@@ -79,11 +79,11 @@ export function loadLocks({ cluster, permissions }, signal, scopes = permissions
  * @param {AbortSignal} signal
  * @param {Scope[]} [scopes]
  */
-export function loadElections({ cluster, permissions }, signal, scopes = permissions.scopes("election")) {
+export function loadElections({ cluster, permissions }, signal, scopes = permissions.scopes("election"), withPlacements = false) {
   return loadScopes(
     scopes,
     async (prefix, after) => {
-      const { elections, more } = await cluster.call("/v1/elections/list", { prefix, after }, signal);
+      const { elections, more } = await cluster.call("/v1/elections/list", { prefix, after, with_placements: withPlacements }, signal);
       return [elections, more];
     },
     async (name) => {

@@ -2,7 +2,6 @@
 
 import { REASON } from "../lib/actions.js";
 import { timeline } from "../lib/charts.js";
-import { Failure } from "../lib/cluster.js";
 import { h } from "../lib/dom.js";
 import { reload } from "../lib/follow.js";
 import { below } from "../lib/keys.js";
@@ -11,6 +10,7 @@ import { URGENCY, asCommand, chips, empty, facts, labelTexts, link, section, sta
 import { conditionOf, conditionState, problemsOf } from "../lib/problems.js";
 import { Table } from "../lib/table.js";
 import { ago, clock, count, hex, now, span, successorWait, word } from "../lib/text.js";
+import { transfer, transferRequest } from "../lib/transfers.js";
 
 /** @typedef {import("../lib/dom.js").Child} Child */
 /** @typedef {import("../lib/actions.js").Action} Action */
@@ -246,8 +246,9 @@ function candidateTable(context, name, told) {
  * @param {any} candidate
  * @returns {Child}
  */
-function candidateState({ ineligible_reason, report_missing }) {
+function candidateState({ ineligible_reason, report_missing, drained }) {
   if (ineligible_reason) return state("idle", "ineligible");
+  if (drained && !report_missing) return state("idle", "host drained");
   return report_missing ? state("doubtful", "report missing") : state("good", "eligible");
 }
 
@@ -360,21 +361,6 @@ function warning(name) {
   return problem && h("strong", {}, ` The ${problem.message}.`);
 }
 
-const ABORTS = {
-  DEADLINE: "The leader did not hand over in time. It keeps its term, but may have stopped serving.",
-  TARGET_GONE: "The candidate has withdrawn or is ineligible.",
-  SUPERSEDED: "Another term has started since the form was opened.",
-  BUSY: "Another transfer is in progress.",
-  NO_LEADER: "The election has no leader.",
-  TARGET_BEHIND: "Another candidate reported a greater final rank, and was elected instead.",
-  TARGET_SILENT: "The candidate did not report its final rank before the deadline.",
-  TOO_FEW_REPORTS: "Too few candidates stand or have reported a final rank for the quorum.",
-  TARGET_UNHEARD: "The candidate has not renewed its session, and may be dead.",
-  WOULD_BE_PREEMPTED: "A candidate with a greater priority would preempt it. No changes were made. To transfer anyway, run tenure transfer with --yes.",
-  QUORUM_NEEDS_LEADER: "The quorum needs the leader, which may not stand again. No changes were made. To transfer anyway, run tenure transfer with --yes.",
-  NONE: "The transfer was aborted.",
-};
-
 /**
  * @param {Context} context
  * @param {string} name
@@ -383,31 +369,19 @@ const ABORTS = {
  * @returns {Action}
  */
 function transferring({ cluster, permissions }, name, candidate, { term, policy = {} }) {
+  const asked = Number(policy.quorum ?? 0) > 0 ? `${candidate.id} and a quorum have` : `${candidate.id} has`;
   const outcome =
     Number(policy.quorum ?? 0) > 0
       ? `to ${candidate.id} once a quorum has reported final ranks, unless another candidate's is greater.`
       : `directly to ${candidate.id}. On timeout, the leader keeps its term.`;
-  // A retry has the same ID, and so follows the same transfer.
-  const request = {
-    name,
-    epoch: term.epoch,
-    transfer_id: crypto.getRandomValues(new Uint32Array(4)).join("-"),
-    to_candidate_id: candidate.id,
-    to_session_id: candidate.session_id,
-    requested_by: cluster.user || "console",
-  };
+  const request = transferRequest(cluster, { name, epoch: term.epoch, to_candidate_id: candidate.id, to_session_id: candidate.session_id });
   return {
     label: "Transfer leadership",
     isPermitted: permissions.allow("WRITE", below("election", { name })),
-    says: [`Once ${candidate.id} has renewed its session, ${term.leader?.id} has 30 s to finish its work. Leadership of ${name} then passes ${outcome}`, warning(name)],
+    says: [`Once ${asked} answered, ${term.leader?.id} has up to 30 s to finish its work. Leadership of ${name} then passes ${outcome}`, warning(name)],
     run: async () => {
-      let effect = "";
-      for await (const event of cluster.stream("/v1/elections/transfer", [request])) {
-        if (event.phase === "VACANT") effect = ` The term of ${term.leader?.id} has ended nevertheless.`;
-        if (event.phase === "COMMITTED" || event.phase === "FORCED") return `${candidate.id} is the leader of ${name}.`;
-        if (event.phase === "ABORTED") throw new Error(said(ABORTS, event.reason ?? "NONE") + effect);
-      }
-      throw new Failure("the connection ended during the transfer", "away");
+      await transfer(cluster, request);
+      return `${candidate.id} is the leader of ${name}.`;
     },
   };
 }

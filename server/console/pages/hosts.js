@@ -12,6 +12,7 @@ import { conditionState } from "../lib/problems.js";
 import { countsOf, instanceText, loadServices } from "../lib/registry.js";
 import { Table } from "../lib/table.js";
 import { ago, count, who } from "../lib/text.js";
+import { transfer, transferRequest } from "../lib/transfers.js";
 import { leaderState } from "./elections.js";
 import { drainChange, setInstance } from "./instance.js";
 import { instanceSummary, instanceTable } from "./services.js";
@@ -50,7 +51,7 @@ export function hosts(context) {
     ],
   });
 
-  const view = (/** @type {Host[]} */ known) => (known.length > 0 ? table.view(known) : empty("No instance, lock holder or leader names a host."));
+  const view = (/** @type {Host[]} */ known) => (known.length > 0 ? table.view(known) : empty("No instance, lock holder or candidate names a host."));
   return hostsPage(context, "Hosts", ({ isAlias }) => !isAlias, view);
 }
 
@@ -85,7 +86,7 @@ export function host(context, name) {
 
   const normalized = normalizeHost(name);
   return hostsPage(context, name, (one) => one.name === normalized, ([known], inventory) => {
-    if (!known) return empty(`No instance, lock holder or leader is on ${name}.`);
+    if (!known) return empty(`No instance, lock holder or candidate is on ${name}.`);
 
     const { instances, locks } = known;
     const terms = [...known.lostTerms, ...known.terms];
@@ -168,7 +169,7 @@ export function hostState(host) {
  * @param {Inventory} inventory
  * @returns {Action[]}
  */
-function hostActions(context, { name, instances, drains }, { services = [], isCut }) {
+function hostActions(context, { name, instances, drains, terms, elections }, { services = [], isCut }) {
   const { cluster, permissions } = context;
   if (isCut) return [];
 
@@ -179,14 +180,17 @@ function hostActions(context, { name, instances, drains }, { services = [], isCu
   const own = writable.filter(({ drain }) => drain?.own);
   const kept = drains.filter(({ service }) => (service ? permissions.allow("WRITE", below("registry", { name: service })) : permissions.mayOperate(below("registry"))));
   const emptied = services.filter((service) => service.routable > 0 && service.instances.every((one) => !one.routable || undrained.has(one)));
-  const limited = !permissions.isRoot && ` Only services that ${cluster.user} may write are affected.`;
+  const movable = [...elections].filter(([election]) => permissions.allow("WRITE", below("election", { name: election })));
+  const moves = movable.map(([election, names]) => /** @type {const} */ ([election, transferRequest(cluster, { name: election, leave_hosts: names })]));
+  const limited = !permissions.isRoot && ` Only services and elections that ${cluster.user} may write are affected.`;
 
   return [
     {
       label: "Drain host",
-      isPermitted: undrained.size > 0,
+      isPermitted: undrained.size > 0 || terms.some((one) => movable.some(([election]) => election === one.name)),
       says: [
-        `${count(undrained.size, "instance")} on ${name} will receive no new traffic, with 5 minutes to finish in-flight work. Locks and terms stay.`,
+        `${count(undrained.size, "instance")} on ${name} will receive no new traffic, with 5 minutes to finish in-flight work. Locks stay.`,
+        terms.length > 0 && [" Leadership of ", listed(terms, (one) => one.name), " will pass to other candidates."],
         limited,
         emptied.length > 0 && h("strong", {}, ` No other host serves ${emptied.map((service) => service.name).join(", ")}.`),
       ],
@@ -196,7 +200,9 @@ function hostActions(context, { name, instances, drains }, { services = [], isCu
         const shown = new Set([...undrained].map(nameOf));
         const { items } = await loadServices(context, AbortSignal.any([]));
         const others = items.flatMap((service) => service.instances).filter((one) => one.hosts?.includes(name) && !one.drain && !one.absent && !shown.has(nameOf(one)));
-        return outcome("Drained", undrained.size + others.length, [...refusals, ...others.map((one) => `${nameOf(one)} was not in the form, and is not drained.`)]);
+        const { moved, stuck } = await moveAll(cluster, moves);
+        const omissions = [...refusals, ...others.map((one) => `${nameOf(one)} was not in the form, and is not drained.`)];
+        return outcome("Drained", undrained.size + others.length, omissions, moved, stuck);
       },
     },
     {
@@ -241,14 +247,38 @@ async function changeAll(cluster, instances, change) {
 }
 
 /**
- * Words the outcome of a change of a host. Throws it if an instance was left out.
+ * Moves a host's leaders, and checks its other elections. Returns a sentence about each move and each failure.
+ *
+ * @param {import("../lib/cluster.js").Cluster} cluster
+ * @param {(readonly [string, object])[]} moves the elections with their requests
+ * @returns {Promise<{moved: string[], stuck: string[]}>}
+ */
+async function moveAll(cluster, moves) {
+  const moved = [];
+  const stuck = [];
+  for (const [name, request] of moves) {
+    try {
+      const leader = await transfer(cluster, request);
+      if (leader) moved.push(`${leader} is the leader of ${name}.`);
+    } catch (error) {
+      if (!(error instanceof Error) || (error instanceof Failure && error.kind !== "refused")) throw error;
+      stuck.push(`${name} still depends on this host. ${error.message}`);
+    }
+  }
+  return { moved, stuck };
+}
+
+/**
+ * Words the outcome of a change of a host. Throws it if an instance or an election was left out.
  *
  * @param {string} verb
  * @param {number} total
- * @param {string[]} omissions
+ * @param {string[]} omissions about instances
+ * @param {string[]} moved
+ * @param {string[]} stuck about elections
  */
-function outcome(verb, total, omissions) {
-  const result = `${verb} ${total - omissions.length} of ${count(total, "instance")}.`;
-  if (omissions.length > 0) throw new Error([result, ...omissions.slice(0, OMISSIONS_MAX)].join(" "));
+function outcome(verb, total, omissions, moved = [], stuck = []) {
+  const result = [`${verb} ${total - omissions.length} of ${count(total, "instance")}.`, ...moved.slice(0, OMISSIONS_MAX)].join(" ");
+  if (omissions.length + stuck.length > 0) throw new Error([result, ...omissions.slice(0, OMISSIONS_MAX), ...stuck.slice(0, OMISSIONS_MAX)].join(" "));
   return result;
 }

@@ -9,6 +9,7 @@
 //! Its first state has no log entry of its own, and no kind of key above the feature level of its data,
 //! so earlier versions can run on the result.
 
+mod epochs;
 mod holders;
 mod seed;
 mod succession;

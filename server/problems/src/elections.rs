@@ -175,7 +175,9 @@ impl Election {
         }
         if self.candidates.iter().all(|candidate| eligibility.reason(candidate).is_some()) {
             return (is_overdue || !self.is_pausing).then(|| {
-                problem("has no leader, because no candidate can be elected").with_remedy(REPAIR_CANDIDATES)
+                let declines = reports.describe_declines();
+                problem(&format!("has no leader, because no candidate can be elected{declines}"))
+                    .with_remedy(REPAIR_CANDIDATES)
             });
         }
         is_overdue.then(|| {

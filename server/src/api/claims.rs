@@ -109,6 +109,13 @@ pub fn to_operate_host() -> Claims {
     to_operate(for_keys(vec![write_claim(ROOT.starting(&[SERVICE], ""))]))
 }
 
+/// Extends the permission for a host to its candidates, which involves all elections.
+pub fn to_operate_host_with_elections() -> Claims {
+    let mut claims = to_operate_host();
+    claims.keys.push(write_claim(ROOT.starting(&[ELECTION], "")));
+    claims
+}
+
 pub fn to_save_backups() -> Claims {
     Claims { or_role: auth::BACKUP.to_owned(), ..to_administer() }
 }

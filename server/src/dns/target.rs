@@ -4,6 +4,7 @@
 use std::net::IpAddr;
 
 use tenure_proto::tenure::v1::{Instance, Registration};
+use tenure_recipes::election::placement::Address;
 use tenure_recipes::registry::has_tag;
 
 /// The address of an instance, a leader or a member.
@@ -74,31 +75,11 @@ impl Target {
         Some(Target::new(Host::parse(&endpoint.host), port, weight, texts))
     }
 
-    /// Parses `10.0.0.1:5432`, a host alone, or a URL. Keeps nothing but the host and the port,
-    /// which is 0 if absent. Returns `None` if either is invalid.
+    /// Returns the target for the [`Address`] in a published value, if it has one.
     pub fn of_address(value: &str) -> Option<Target> {
-        let rest = value.split_once("://").map_or(value, |(_, rest)| rest);
-        let (authority, path) = rest.split_once(['/', '?', '#']).unwrap_or((rest, ""));
-        let address = authority.rsplit_once('@').map_or(authority, |(_, address)| address);
-
-        let (name, port) = match address.rsplit_once(':') {
-            // An IPv6 address without a port has colons, too.
-            Some((name, port)) if !name.contains(':') || name.ends_with(']') => (name, port.parse().ok()?),
-            _ => (address, 0),
-        };
-
-        let host = Host::parse(name);
-        if let Host::Name(name) = &host {
-            let is_valid = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
-
-            // If an `@` follows, the supposed host may be part of a password with an unescaped `/`.
-            if name.is_empty() || !is_valid || path.contains('@') {
-                return None;
-            }
-        }
-
+        let Address { text, host, port } = Address::parse(value)?;
         let weight = 1;
-        Some(Target::new(host, port, weight, vec![address.to_owned()]))
+        Some(Target::new(Host::parse(host), port, weight, vec![text.to_owned()]))
     }
 }
 

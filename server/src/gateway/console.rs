@@ -83,6 +83,7 @@ const FILES: &[(&str, &[u8])] = files![
     "lib/storage.js",
     "lib/table.js",
     "lib/text.js",
+    "lib/transfers.js",
     "main.js",
     "pages/access.js",
     "pages/elections.js",

@@ -170,8 +170,9 @@ const HOLD: Access = Permission("write the name, and own the session");
 const POLICY: Access =
     Permission("read the name; to change the policy, write it and have the role `tenure:operator`");
 const TRANSFER: Access = Permission("write the name; the role `root` for `skip_delay` and `accept_loss`");
-const DRAIN_HOST: Access =
-    Permission("write the name; for all services, write them all and have the role `tenure:operator`");
+const DRAIN_HOST: Access = Permission(
+    "write the name; for all services, write them all and have the role `tenure:operator`; with `elections`, write all of those too",
+);
 const OPERATE: Access = Operator("write the name");
 const REVOKE: Access = Operator("write the name; the role `root` for `skip_delay`");
 const KILL: Access = Operator("write the session's names and keys; the role `root` for `skip_delay`");

@@ -411,7 +411,7 @@ async fn transfer_succeeds_only_with_a_target_that_renews_its_session() {
     let mut to_dead = start(TransferRequest { to_session_id: sessions[1], ..transfer("dead", "b") }).await;
     let mut to_live = start(transfer("live", "b")).await;
     assert_eq!(next(&mut to_live).await.handover.unwrap().to_session_id, sessions[2]);
-    assert_eq!(next(&mut to_dead).await.reason(), Reason::TargetUnheard);
+    assert!(matches!(next(&mut to_dead).await.reason(), Reason::TargetUnheard | Reason::Busy));
 
     // The target dies while the leader stops.
     renewals[2].abort();

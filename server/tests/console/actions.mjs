@@ -55,7 +55,22 @@ testInTab("a transfer is followed for as long as it runs", async ({ page, open, 
   // The server waits for a renewal of the target's session, or for its end.
   await page.clock.fastForward("10:00");
   await expire(session);
-  assert.match(await outcome(), /has not renewed its session|has withdrawn/u);
+  assert.match(await outcome(), /new has left or died|has withdrawn/u);
+});
+
+testInTab("a host's drain moves its leader, and names an election without a successor", async ({ context, open, press, submit, form, outcome }) => {
+  const elect = (name, id, host) => keepRunning(context, "elect", name, "--id", id, "--label", `host=${host}`, "--", "sleep", "100");
+  for (const name of ["movable", "lonely"]) elect(name, "first", "patched");
+  await until(async () => (await leaderOf("movable")) && leaderOf("lonely"));
+  elect("movable", "second", "spare");
+  await until(async () => (await call("/v1/elections/leader", { name: "movable", detail: true })).candidates);
+
+  await open("hosts/patched");
+  await press("Drain host");
+  assert.match(await form(), /Leadership of lonely, movable will pass/u);
+  await submit();
+  assert.match(await outcome(), /second is the leader of movable\. lonely still depends on this host.*none stands/u);
+  assert.deepEqual([await leaderOf("movable"), await leaderOf("lonely")], ["second", "first"]);
 });
 
 testInTab("the end of a host's drain leaves an instance's own drain alone", async ({ page, open, appears, press, row, submit, form, outcome }) => {

@@ -100,7 +100,7 @@ test("a restricted user finds and drains only their own part of a host", async (
 
   await page.getByRole("option").first().click();
   await button("Drain host").click();
-  await appears("Only services that app may write are affected. No other host serves web.");
+  await appears("Only services and elections that app may write are affected. No other host serves web.");
   await page.keyboard.press("Enter");
   await appears("Drained 1 of 1 instance.");
 });

@@ -4,6 +4,7 @@ pub mod deregister;
 pub mod drain;
 pub mod end_protection;
 pub mod health_check;
+mod host_drain;
 mod instance;
 pub mod maintenance;
 pub mod project;

@@ -8,6 +8,7 @@ use tenure_proto::tenure::v1::{Drain, HostDrain, Instance, ListHostDrainsRequest
 use tenure_recipes::registry::{HostIndex, host_names};
 
 use super::table::{Column, Listing, Table};
+use super::warn;
 use crate::{duration, pages};
 
 /// Each host has its name.
@@ -16,6 +17,8 @@ const HOSTS: Table<(String, Host)> = Table(&[
     Column::text("ALIASES", |(_, host)| join(host.aliases.iter().cloned().collect())),
     Column::both("INSTANCES", "instances", |(_, host)| json!(host.instances)),
     Column::both("ROUTABLE", "routable", |(_, host)| json!(host.routable)),
+    Column::both("ELECTIONS", "elections", |(_, host)| json!(host.elections.len())),
+    Column::both("LEADS", "leads", |(_, host)| json!(host.leads)),
     Column::text("KEPT-DRAIN", |(_, host)| join(host.drains.iter().map(describe_drain).collect())),
     Column::json("aliases", |(_, host)| json!(host.aliases)),
     Column::json("keptDrains", |(_, host)| host.drains.iter().map(drain_json).collect()),
@@ -71,10 +74,13 @@ struct Host {
     aliases: BTreeSet<String>,
     instances: usize,
     routable: usize,
+    /// The elections in which it stands or leads.
+    elections: BTreeSet<String>,
+    leads: usize,
     drains: Vec<HostDrain>,
 }
 
-/// Returns the hosts that have instances or a kept drain.
+/// Returns the hosts that have instances, candidates or a kept drain.
 pub async fn list(client: &Client, prefix: &str) -> Result<Listing, Error> {
     let mut hosts: BTreeMap<String, Host> = BTreeMap::new();
     for instance in place_instances(client, None).await? {
@@ -84,26 +90,52 @@ pub async fn list(client: &Client, prefix: &str) -> Result<Listing, Error> {
         host.routable += usize::from(instance.is_routable);
     }
 
+    let elections = match pages::elections_with_placements(client).await {
+        Err(Error::Refused { code: tonic::Code::PermissionDenied, .. }) => {
+            warn("this user may not read all elections, so candidates and leaders are not counted");
+            Vec::new()
+        }
+        elections => elections?,
+    };
+    for election in elections {
+        for placement in election.placements {
+            let Some(name) = placement.hosts.first() else { continue };
+            let host = owner_of(&mut hosts, name);
+            host.elections.insert(election.name.clone());
+            host.leads += usize::from(placement.leads);
+        }
+    }
+
     for drain in kept_drains(client, None).await? {
-        let owner = hosts.iter().find(|(_, host)| host.aliases.contains(&drain.host));
-        let name = owner.map_or(&drain.host, |(name, _)| name).clone();
-        hosts.entry(name).or_default().drains.push(drain);
+        owner_of(&mut hosts, &drain.host.clone()).drains.push(drain);
     }
 
     hosts.retain(|name, _| !name.is_empty() && name.starts_with(prefix));
     Ok(HOSTS.list(&Vec::from_iter(hosts)))
 }
 
+/// Returns the host that has this name as an alias, or else as its own.
+fn owner_of<'a>(hosts: &'a mut BTreeMap<String, Host>, name: &str) -> &'a mut Host {
+    let owner =
+        hosts.iter().find(|(_, host)| host.aliases.contains(name)).filter(|_| !hosts.contains_key(name));
+    let name = owner.map_or(name, |(name, _)| name).to_owned();
+    hosts.entry(name).or_default()
+}
+
 fn join(items: Vec<String>) -> Value {
     if items.is_empty() { Value::Null } else { items.join(", ").into() }
 }
 
-fn describe_drain(HostDrain { host, service, reason, since_unix_ms }: &HostDrain) -> String {
-    let service = if service.is_empty() { "all services" } else { service };
+fn describe_drain(HostDrain { host, service, reason, since_unix_ms, elections, .. }: &HostDrain) -> String {
+    let service = match service.as_str() {
+        "" if *elections => "all services and elections",
+        "" => "all services",
+        service => service,
+    };
     let reason = if reason.is_empty() { String::new() } else { format!(" ({reason})") };
     format!("{service} on {host} for {}{reason}", duration::format_age(*since_unix_ms))
 }
 
-fn drain_json(HostDrain { host, service, reason, since_unix_ms }: &HostDrain) -> Value {
-    json!({ "host": host, "service": service, "reason": reason, "sinceUnixMs": since_unix_ms })
+fn drain_json(HostDrain { host, service, reason, since_unix_ms, elections, .. }: &HostDrain) -> Value {
+    json!({ "host": host, "service": service, "reason": reason, "sinceUnixMs": since_unix_ms, "elections": elections })
 }

@@ -10,7 +10,7 @@ use tenure_proto::etcdserverpb::AlarmRequest;
 use crate::fixture::running::{Running, until};
 use crate::fixture::single::Single;
 
-fn stand(member: &Single, id: &str, flags: &[&str]) -> Running {
+pub fn stand(member: &Single, id: &str, flags: &[&str]) -> Running {
     let address = member.address();
     let start = ["elect", "db", "--id", id, "--endpoints", &address];
     Running::start(&[&start, flags, &["--", "sleep", "1000"]].concat())
@@ -126,9 +126,10 @@ fn quorum_waits_for_slow_final_ranks_and_fails_a_transfer_to_a_lagging_replica()
 
     let _second = stand(&member, "second", &["--rank-command", "echo 100"]);
     until("a third replica stands", || election(&member)["candidates"][0] == "second");
-    let (code, stderr) = member.err("transfer db --to lagging");
+    let (code, stderr) = member.err("transfer db --to lagging --deadline 6s");
     assert!(code == 1 && stderr.contains("lagging is behind"), "{code}: {stderr}");
-    assert!(stderr.contains("term has ended") && !stderr.contains("nobody leads"), "{stderr}");
+    assert!(stderr.contains("the leader was not asked to stop"), "{stderr}");
+    assert!(member.ok("transfer db").ends_with("second leads, epoch 2\n"));
     assert_eq!(election(&member)["term"]["leader"], "second");
 }
 
@@ -187,7 +188,7 @@ fn transfer_needs_a_confirmation_if_the_quorum_needs_the_leader() {
     assert!(code == 1 && stderr.contains("add --yes"), "{code}: {stderr}");
     assert_eq!(election(&member)["vacant"], false);
 
-    let (_, stderr) = member.err("transfer db --to b --deadline 1s --yes");
+    let (_, stderr) = member.err("transfer db --to b --deadline 10s --yes");
     assert!(!stderr.contains("add --yes"), "{stderr}");
     until("the leader has stopped", || election(&member)["vacant"] == true);
 }

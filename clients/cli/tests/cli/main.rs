@@ -26,6 +26,7 @@ mod links;
 mod log_dump;
 mod members;
 mod migrate;
+mod moves;
 mod older_patroni;
 mod once;
 mod operating;

@@ -139,6 +139,9 @@ func stand(client *tenure.Client, c command) {
 		candidate.LiveRank = func(context.Context) (int64, error) { return c.FinalRank, nil }
 		candidate.FinalRank = func(_ context.Context, endedEpoch int64) (int64, error) {
 			emit(c.Job, event{Kind: "final", Token: endedEpoch})
+			if c.FinalRank < 0 {
+				return 0, tenure.Decline("no data")
+			}
 			return c.FinalRank, nil
 		}
 	}

@@ -184,6 +184,8 @@ export class Acquisition {
   applyReport(): void {
     const { revision, entries } = this.session.report;
     const entry = entries.get(this.#id);
+    if (entry?.question) this.#answer(entry.question, entry.state === "WAITING");
+
     if (!this.token) {
       const isRecent = entry !== undefined || revision >= (this.#queued?.revision ?? 0n);
       if (isRecent && entry?.state !== "WAITING") this.#queued?.changed.set();
@@ -204,6 +206,16 @@ export class Acquisition {
     if (!entry.handover) return;
     if (this.listeners.size) this.#reportStopping();
     else this.requestStop(`a handover to ${text || "another candidate"} was requested`);
+  }
+
+  /** Shows a transfer that this candidate is alive. The next report repeats an unanswered question. */
+  #answer(request: { question: string }, isWaiting: boolean): void {
+    if (isWaiting && this.claim.kind === "term" && this.claim.liveRank?.ask(request.question)) return;
+
+    const { cluster, timeline } = this.session;
+    const send = () =>
+      cluster.call("/v1/elections/update-candidate", request, { stops: [this.loss], timeline });
+    void inBackground(send).catch(() => undefined);
   }
 
   /** Tells the cluster, once and in the background, that a leader was asked to stop. */

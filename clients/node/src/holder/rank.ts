@@ -2,6 +2,7 @@
 
 import { now } from "../clock.js";
 import type { Cluster } from "../connection/cluster.js";
+import { DeclineError } from "../errors.js";
 import { isStopped, join, Latch, type Stops, throwIfStopped, waitAny } from "../latch.js";
 import * as validate from "../validate.js";
 import type { Session } from "./session.js";
@@ -24,6 +25,7 @@ let updateCount = 0;
 export interface Reading {
   rank?: string;
   ineligible: boolean;
+  decline_reason?: string;
   /** Set if the rank is final for the vacancy after this epoch. */
   ended_epoch?: string;
 }
@@ -46,6 +48,8 @@ export class LiveRank {
   /** The last update got no response. It may still be applied, also to a later candidacy. */
   #isUnconfirmed = false;
   #wasTooSlow = false;
+  /** Passes a question to the readings of the current candidacy. */
+  #onQuestion: ((question: string) => void) | undefined;
 
   constructor(cluster: Cluster, name: string, candidate: string, read: Read, readFinal?: ReadFinal) {
     this.#cluster = cluster;
@@ -57,10 +61,17 @@ export class LiveRank {
 
   /** Takes the reading for a new candidacy, whose wait ends at the time `giveUp`. Throws at a stop. */
   async readFirst(session: Session, giveUp: number, stops: Stops): Promise<Reading> {
+    this.#onQuestion = undefined;
     const limitMs = Math.min(session.ttlMs / 3, Math.max(giveUp - now(), FIRST_READING_MIN_MS));
     const reading = await this.#takeReading(this.#read, limitMs, stops);
     throwIfStopped(stops);
     return reading;
+  }
+
+  /** Has a new reading answer the question of a transfer. Returns false if no readings are taken yet. */
+  ask(question: string): boolean {
+    this.#onQuestion?.(question);
+    return this.#onQuestion !== undefined;
   }
 
   /** Takes readings until a stop, and sends those that are final or differ from the server's. Never throws. */
@@ -73,6 +84,12 @@ export class LiveRank {
       if (vacant) vacated.set();
     });
 
+    let asked: string | undefined;
+    this.#onQuestion = (question) => {
+      asked = question;
+      vacated.set();
+    };
+
     for (let lastRead = now(); ;) {
       const limitMs = session.ttlMs / 3;
       const intervalMs = isVacant ? Math.min(limitMs, VACANT_INTERVAL_MS) : limitMs;
@@ -81,6 +98,8 @@ export class LiveRank {
 
       // A vacancy that begins during this reading needs another one.
       vacated = new Latch();
+      const question = asked;
+      asked = undefined;
       lastRead = now();
       const epoch = await this.#awaitedEpoch(stops);
       const isFinal = epoch !== undefined && epoch !== sent.ended_epoch;
@@ -90,11 +109,12 @@ export class LiveRank {
       if (isStopped(stops)) return;
 
       // Only an ineligible reading has no rank.
-      const isNew = latest.rank !== sent.rank || latest.ended_epoch !== undefined;
+      const hasChanged = latest.rank !== sent.rank || latest.decline_reason !== sent.decline_reason;
+      const isNew = hasChanged || latest.ended_epoch !== undefined;
       // An update that withdraws the report makes the next reading due at once.
       if (isNew && !isFinal && sent.ended_epoch !== undefined) vacated.set();
       if (isNew) sent = latest;
-      if (isNew || this.#isUnconfirmed) await this.#send(session, sent, stops);
+      if (isNew || this.#isUnconfirmed || question) await this.#send(session, sent, question, stops);
     }
   }
 
@@ -187,6 +207,10 @@ export class LiveRank {
       this.#isFailing = false;
       return reading;
     } catch (error) {
+      if (error instanceof DeclineError) {
+        this.#isFailing = false;
+        return { ...INELIGIBLE, decline_reason: error.message.toWellFormed() };
+      }
       if (!this.#isFailing && !isStopped(stops)) {
         this.#isFailing = true;
         this.#cluster.settings.warn(`the rank function failed; ineligible in ${this.#name}`, error);
@@ -217,9 +241,9 @@ export class LiveRank {
     }
   }
 
-  async #send(session: Session, reading: Reading, stops: Stops): Promise<void> {
+  async #send(session: Session, reading: Reading, question: string | undefined, stops: Stops): Promise<void> {
     const identity = { name: this.#name, session_id: session.id, candidate_id: this.#candidate };
-    const request = { ...identity, seq: ++updateCount, ...reading };
+    const request = { ...identity, seq: ++updateCount, ...reading, question };
 
     try {
       await this.#cluster.call("/v1/elections/update-candidate", request, {

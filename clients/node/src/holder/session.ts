@@ -42,6 +42,8 @@ interface Entry {
   release_requested?: { reason?: string };
   handover?: { to_candidate_id?: string };
   revocation?: End;
+  /** The request that answers the question of a transfer. */
+  question?: { question: string };
 }
 
 interface News {

@@ -136,6 +136,7 @@ export class Election {
       priority: validate.integer("priority", options.priority ?? 0, -(2 ** 31), 2 ** 31 - 1),
       labels: withIdentity(validate.labels(options.labels)),
       stands_again: standsAgain,
+      answers_questions: true,
     };
     const claim = { kind: "term", name: this.name, candidate } as const;
     // A null is refused, because it means "ineligible" as the result of a function.

@@ -15,6 +15,10 @@ class Error(Exception):
     """The base of all errors of this package."""
 
 
+class Decline(Exception):
+    """Raised by a rank function that declines. Every reader of the election sees its text."""
+
+
 class Unavailable(Error):
     """The call was certainly not executed: no member could be reached, or there was no leader."""
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::future::{Future, pending};
+use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +17,7 @@ use tenure_proto::tenure::v1::{
 
 use super::deadlock::EnclosingHolders;
 use super::observer::Observer;
+use super::questions::Questions;
 use super::rank::{FinalRank, LiveRank};
 use super::term::{Leadership, Term};
 use crate::api::stubs::elections;
@@ -74,6 +75,7 @@ impl Election {
         let request = CampaignRequest {
             name: self.name.clone(),
             candidate_id: id.into(),
+            answers_questions: true,
             ..CampaignRequest::default()
         };
         Candidate {
@@ -146,7 +148,8 @@ impl Candidate {
     /// Takes the rank from `function` while the candidate waits: every third of the TTL, and twice
     /// per second during a vacancy. The candidate is ineligible while the function returns `None`,
     /// fails, or takes longer than a third of the TTL. With a settling period in the election's
-    /// policy, the ranks after the previous leader has stopped decide.
+    /// policy, the ranks after the previous leader has stopped decide. The error
+    /// [`Decline`](crate::Decline) tells operators why the candidate is ineligible.
     ///
     /// ```no_run
     /// # async fn replayed_position() -> std::io::Result<i64> { Ok(0) }
@@ -158,7 +161,7 @@ impl Candidate {
     pub fn rank_with<A, E>(mut self, function: impl Fn() -> A + Send + Sync + 'static) -> Candidate
     where
         A: Future<Output = Result<Option<i64>, E>> + Send + 'static,
-        E: Display,
+        E: Display + 'static,
     {
         self.live_rank = Some(LiveRank::new(function));
         self
@@ -171,7 +174,7 @@ impl Candidate {
     pub fn final_rank_with<A, E>(mut self, function: impl Fn(i64) -> A + Send + Sync + 'static) -> Candidate
     where
         A: Future<Output = Result<Option<i64>, E>> + Send + 'static,
-        E: Display,
+        E: Display + 'static,
     {
         self.final_rank = Some(FinalRank::new(function));
         self.request.needs_quorum = true;
@@ -435,17 +438,26 @@ impl Candidate {
             if let Some(rank) = &self.live_rank {
                 let limit = deadline.since(Moment::now()).max(FIRST_READING_MIN).min(rank_period);
                 let reading = rank.read(limit).await;
-                request.rank = reading.unwrap_or_default();
-                request.ineligible = reading.is_none();
+                request.rank = *reading.as_ref().unwrap_or(&0);
+                request.ineligible = reading.is_err();
+                request.decline_reason = reading.err().unwrap_or_default().0;
                 request.live_rank = true;
             }
             let client = identity.session.restrict(&self.client)?;
+            let questions = Questions::of(&acquisition);
             let follow_rank = async {
                 match &self.live_rank {
                     Some(rank) => {
-                        Box::pin(rank.follow(&client, &request, rank_period, self.final_rank.as_ref())).await
+                        Box::pin(rank.follow(
+                            &client,
+                            &request,
+                            rank_period,
+                            self.final_rank.as_ref(),
+                            questions,
+                        ))
+                        .await
                     }
-                    None => pending().await,
+                    None => Box::pin(questions.answer_all()).await,
                 }
             };
 

@@ -1,12 +1,13 @@
 //! A rank that follows the application; see "Live ranks" in `docs/internals/holder-protocol.md`.
 
-use std::fmt::Display;
+use std::any::Any;
+use std::fmt::{self, Display};
 use std::future::{Future, pending};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
-use futures::future::{BoxFuture, FutureExt, TryFutureExt};
+use futures::future::{BoxFuture, FutureExt};
 use tenure_proto::tenure::v1::election_event::Event;
 use tenure_proto::tenure::v1::update_candidate_response::Outcome;
 use tenure_proto::tenure::v1::{CampaignRequest, ElectionLeaderRequest, UpdateCandidateRequest};
@@ -14,6 +15,7 @@ use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
 use super::observer::Observer;
+use super::questions::Questions;
 use crate::connection::client::Client;
 use crate::connection::clock::{Moment, whole_seconds};
 use crate::connection::simulation;
@@ -33,10 +35,36 @@ fn next_seq() -> i64 {
     process.as_ref().map_or(&NEXT_SEQ, |process| &process.next_rank_seq).fetch_add(1, Ordering::Relaxed)
 }
 
-/// A rank, or `None` for an ineligible candidate.
-type Reading = Option<i64>;
+/// The error by which a rank function declines with a reason, which every reader of the election sees.
+/// The function may return it as it is, or as a `Box<dyn Error + Send + Sync>`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Decline(pub String);
+
+impl Display for Decline {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Decline {}
+
+/// A rank, or the reason of an ineligible candidate, which may be empty.
+pub(super) type Reading = Result<i64, Decline>;
 
 type Call = BoxFuture<'static, Result<Reading, String>>;
+
+/// Converts what a rank function has returned. Any error but a [`Decline`] is a failure.
+fn to_reading<E: Display + 'static>(result: Result<Option<i64>, E>) -> Result<Reading, String> {
+    let error = match result {
+        Ok(rank) => return Ok(rank.ok_or_else(Decline::default)),
+        Err(error) => error,
+    };
+
+    let any: &dyn Any = &error;
+    let boxed = any.downcast_ref::<Box<dyn std::error::Error + Send + Sync>>();
+    let decline = any.downcast_ref::<Decline>().or_else(|| boxed?.downcast_ref());
+    decline.map(|decline| Err(decline.clone())).ok_or_else(|| error.to_string())
+}
 
 /// The application's function for its rank after the end of a term.
 #[derive(Clone)]
@@ -45,10 +73,10 @@ pub(super) struct FinalRank(Arc<dyn Fn(i64) -> Call + Send + Sync>);
 impl FinalRank {
     pub fn new<A, E>(function: impl Fn(i64) -> A + Send + Sync + 'static) -> FinalRank
     where
-        A: Future<Output = Result<Reading, E>> + Send + 'static,
-        E: Display,
+        A: Future<Output = Result<Option<i64>, E>> + Send + 'static,
+        E: Display + 'static,
     {
-        FinalRank(Arc::new(move |epoch| function(epoch).map_err(|error| error.to_string()).boxed()))
+        FinalRank(Arc::new(move |epoch| function(epoch).map(to_reading).boxed()))
     }
 }
 
@@ -66,11 +94,11 @@ pub(super) struct LiveRank {
 impl LiveRank {
     pub fn new<A, E>(function: impl Fn() -> A + Send + Sync + 'static) -> Arc<LiveRank>
     where
-        A: Future<Output = Result<Reading, E>> + Send + 'static,
-        E: Display,
+        A: Future<Output = Result<Option<i64>, E>> + Send + 'static,
+        E: Display + 'static,
     {
         Arc::new(LiveRank {
-            function: Box::new(move || function().map_err(|error| error.to_string()).boxed()),
+            function: Box::new(move || function().map(to_reading).boxed()),
             running: Mutex::default(),
             is_failing: AtomicBool::default(),
             is_in_doubt: AtomicBool::default(),
@@ -108,7 +136,7 @@ impl LiveRank {
         {
             tracing::warn!(error, "the rank function failed, so the candidate is ineligible");
         }
-        result.ok().flatten()
+        result.unwrap_or_else(|_| Err(Decline::default()))
     }
 
     /// Keeps the candidacy that `request` has entered up to date, until this future is dropped.
@@ -118,18 +146,23 @@ impl LiveRank {
         request: &CampaignRequest,
         period: Duration,
         final_rank: Option<&FinalRank>,
+        mut questions: Questions,
     ) -> ! {
         let mut vacancies =
             Vacancies { observer: Some(Observer::new(client.clone(), &request.name, 0)), is_vacant: false };
-        let mut sent = (!request.ineligible).then_some(request.rank);
+        let mut sent =
+            if request.ineligible { Err(Decline(request.decline_reason.clone())) } else { Ok(request.rank) };
         let mut reported_epoch = None;
         let mut is_withdrawn = false;
 
         loop {
-            if !is_withdrawn {
-                let pause = if vacancies.is_vacant { VACANT_PERIOD.min(period) } else { period };
-                let _ = tokio::time::timeout(pause, vacancies.next()).await;
-            }
+            let pause = if vacancies.is_vacant { VACANT_PERIOD.min(period) } else { period };
+            let question = tokio::select! {
+                biased;
+                request = questions.next() => request.question,
+                _ = tokio::time::timeout(pause, vacancies.next()), if !is_withdrawn => 0,
+                () = std::future::ready(()), if is_withdrawn => 0,
+            };
 
             let due_epoch =
                 awaited_epoch(client, &request.name).await.filter(|epoch| Some(*epoch) != reported_epoch);
@@ -141,7 +174,7 @@ impl LiveRank {
                 None => self.read(period).await,
             };
             let took = Moment::now().since(started);
-            if reading.is_some() && took > QUICK_READING && !self.was_too_slow.load(Ordering::Relaxed) {
+            if reading.is_ok() && took > QUICK_READING && !self.was_too_slow.load(Ordering::Relaxed) {
                 client.pool().spawn(self.clone().warn_if_too_slow(
                     client.clone(),
                     request.name.clone(),
@@ -150,14 +183,14 @@ impl LiveRank {
             }
 
             // A report stands until the rank changes.
-            let new_report = due_epoch.filter(|_| reading.is_some());
+            let new_report = due_epoch.filter(|_| reading.is_ok());
             is_withdrawn = due_epoch.is_none() && reported_epoch.is_some() && reading != sent;
             if new_report.is_some() || reading != sent {
                 reported_epoch = new_report;
-            } else if !self.is_in_doubt.load(Ordering::Relaxed) {
+            } else if question == 0 && !self.is_in_doubt.load(Ordering::Relaxed) {
                 continue;
             }
-            sent = reading;
+            sent.clone_from(&reading);
             self.is_in_doubt.store(true, Ordering::Relaxed);
 
             let update = UpdateCandidateRequest {
@@ -165,8 +198,10 @@ impl LiveRank {
                 session_id: request.session_id,
                 candidate_id: request.candidate_id.clone(),
                 seq: next_seq(),
-                rank: reading,
-                ineligible: Some(reading.is_none()),
+                rank: reading.as_ref().ok().copied(),
+                ineligible: Some(reading.is_err()),
+                decline_reason: reading.err().unwrap_or_default().0,
+                question,
                 ended_epoch: reported_epoch,
                 ..UpdateCandidateRequest::default()
             };

@@ -12,6 +12,7 @@ use futures::future::{join, select};
 use tenure_proto::tenure::v1::election_proclaim_response::Outcome as ProclaimOutcome;
 use tenure_proto::tenure::v1::{ElectionProclaimRequest, Handover, UpdateCandidateRequest};
 
+use super::questions::Questions;
 use crate::api::stubs::elections;
 use crate::connection::backoff::Backoff;
 use crate::connection::client::Retry;
@@ -38,7 +39,8 @@ impl Leadership {
     pub async fn run<A: Future>(self, lead: impl FnOnce(Term) -> A) -> Result<A::Output, Error> {
         // The work may block its own task, so another one passes on requests to stop until it has returned.
         let (working, returned) = oneshot::channel::<()>();
-        let requests = Box::pin(self.term.clone().pass_on_stop());
+        let requests =
+            Box::pin(join(self.term.clone().pass_on_stop(), Questions::of(&self.acquisition).answer_all()));
         self.term.session().client().pool().spawn(select(returned, requests).map(drop));
 
         // A panic may end the process, so it waits for the resignation.

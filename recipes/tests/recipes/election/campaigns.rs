@@ -214,7 +214,12 @@ fn elections_are_listed_by_name_with_their_leaders() {
 
     let list = |prefix: &str, after: &str, limit| {
         let elections = fixture.elections();
-        let request = ListElectionsRequest { prefix: prefix.into(), after: after.into(), limit };
+        let request = ListElectionsRequest {
+            prefix: prefix.into(),
+            after: after.into(),
+            limit,
+            with_placements: false,
+        };
         run(async move { elections.list(&request).await.unwrap() })
     };
     let summarize = |page: &ListElectionsResponse| -> Vec<_> {

@@ -333,9 +333,13 @@ impl AuditState {
 
     fn apply_key(&mut self, segments: &[&str], put: Option<&KeyValue>, revision: i64) {
         match (segments, put) {
+            (["term", "leader", epoch], Some(kv)) if kv.create_revision != revision => {
+                let is_asked = Candidate::decode(kv.value.clone()).unwrap().question != 0;
+                let has_same_session = self.leaders[&epoch.parse::<i64>().unwrap()] == kv.lease;
+                assert!(is_asked && has_same_session, "a holder key is put once, except for questions");
+            }
             (["term", "leader", epoch], Some(kv)) => {
                 let epoch: i64 = epoch.parse().unwrap();
-                assert_eq!(kv.create_revision, revision, "a holder key is put once");
                 assert_ne!(kv.lease, 0, "a leader has a session");
                 assert_eq!(self.tokens.insert(epoch, revision), None, "epoch {epoch} began twice");
                 self.leaders.insert(epoch, kv.lease);

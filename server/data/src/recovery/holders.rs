@@ -20,7 +20,7 @@ use tenure_recipes::{SessionId, session};
 use tenure_state::{Fatal, Key, Lease, LeaseId, LeaseOwner, Machine, Position, Records};
 use tenure_v2 as v2;
 
-use super::{SyncKey, withheld};
+use super::{SyncKey, epochs, withheld};
 use crate::apply::Batch;
 use crate::load;
 
@@ -39,6 +39,8 @@ pub struct Holders {
     /// Name the locks and elections that are withheld after the wait.
     pub withheld: Vec<String>,
     pub sync_keys: Vec<SyncKey>,
+    /// Names the elections whose replicas may have seen later epochs.
+    pub epochs: Option<String>,
 }
 
 impl Holders {
@@ -46,7 +48,13 @@ impl Holders {
     pub fn read(machine: &Machine, records: &dyn Records, wait: Option<Duration>) -> Holders {
         let (wait, long_wait) = wait.map_or_else(|| default_wait(machine, records), |wait| (wait, None));
         let withheld = withheld::describe(machine, wait.as_secs());
-        Holders { wait, long_wait, withheld, sync_keys: SyncKey::find(machine, records) }
+        Holders {
+            wait,
+            long_wait,
+            withheld,
+            sync_keys: SyncKey::find(machine, records),
+            epochs: epochs::warning(machine, records),
+        }
     }
 
     /// Returns everything that the operator has to know.
@@ -54,7 +62,10 @@ impl Holders {
         let long_wait = self.long_wait.iter().map(|cause| {
             format!("the recovered cluster waits {} s before it serves, {cause}", self.wait.as_secs())
         });
-        long_wait.chain(self.withheld.iter().cloned()).chain(self.sync_keys.iter().map(SyncKey::warning))
+        long_wait
+            .chain(self.withheld.iter().cloned())
+            .chain(self.sync_keys.iter().map(SyncKey::warning))
+            .chain(self.epochs.clone())
     }
 }
 

@@ -48,6 +48,11 @@ impl Election {
     }
 }
 
+/// Returns the name under which the operator drains the candidates of a host. No instance has it.
+pub fn machine(host: usize) -> String {
+    format!("machine-{host}")
+}
+
 pub async fn run(context: Context, election: &'static Election) {
     if election.role == Role::Replicated {
         while !context.record().has_policies {
@@ -92,6 +97,7 @@ async fn campaign(context: &Context, election: &'static Election) -> Result<(), 
 
 async fn configure(context: &Context, election: &'static Election) -> Result<Candidate, Error> {
     let candidate = context.client.election(election.name).candidate(instance_id(context.index));
+    let candidate = candidate.label("host", machine(context.index));
     let candidate =
         candidate.ttl(context.ttl()).priority(context.below(2) as i32).rank(context.below(3) as i64);
     let candidate =

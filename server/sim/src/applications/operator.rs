@@ -11,8 +11,8 @@ use tenure_proto::tenure::v1::set_instance_request::Change;
 use tenure_proto::tenure::v1::set_instance_response::Outcome;
 use tenure_proto::tenure::v1::{
     BreakLockRequest, DeposeRequest, DeregisterRequest, Drain, ElectionPolicy, ElectionPolicyRequest,
-    KillSessionRequest, ListSessionsRequest, ServicePolicy, SetInstanceRequest, SetServicePolicyRequest,
-    TransferRequest, drain,
+    KillSessionRequest, ListSessionsRequest, ServicePolicy, SetHostDrainRequest, SetInstanceRequest,
+    SetServicePolicyRequest, TransferRequest, drain,
 };
 
 use super::context::Context;
@@ -84,10 +84,10 @@ async fn set_policies(context: &Context) -> Result<(), Error> {
 
 async fn intervene(context: &Context) -> Result<(), Error> {
     let skip_delay = context.one_in(5);
-    match context.below(13) {
+    match context.below(15) {
         0..=3 => break_lock(context, skip_delay).await,
         4 | 5 => depose(context, skip_delay).await,
-        6 | 7 => transfer(context).await,
+        6 | 7 | 13 | 14 => transfer(context).await,
         8 => kill_session(context, skip_delay).await,
         9..=11 => drain_instance(context).await,
         _ => {
@@ -127,21 +127,36 @@ async fn depose(context: &Context, skip_delay: bool) -> Result<(), Error> {
     context.client.admin().depose(request).await.map(drop)
 }
 
-/// Starts a switchover, and does not wait for its outcome.
+/// Starts a switchover to a named candidate, to any, or away from a host. Does not wait for its outcome.
 async fn transfer(context: &Context) -> Result<(), Error> {
     let name = ELECTIONS[context.below(4) as usize].name;
-    let candidates = context.client.election(name).leader().await?.candidates;
-    let Some(target) = context.choose(&candidates) else { return Ok(()) };
+    let state = context.client.election(name).leader().await?;
+    let Some(target) = context.choose(&state.candidates) else { return Ok(()) };
 
-    let request = TransferRequest {
+    // The invariant of moves takes the revision from the ID.
+    let revision = state.header.unwrap_or_default().revision;
+    let mut request = TransferRequest {
         name: name.into(),
-        transfer_id: format!("transfer-{}", context.journal.moment().seq),
-        to_candidate_id: target.id.clone(),
-        deadline_s: 1,
+        transfer_id: format!("transfer-{}-after-{revision}", context.journal.moment().seq),
+        deadline_s: 1 + context.below(2) as i64,
         force: context.one_in(2),
         confirmed: !context.one_in(4),
         ..TransferRequest::default()
     };
+    let leader = state.term.and_then(|term| term.leader);
+    match (context.below(4), leader.and_then(|mut leader| leader.labels.remove("host"))) {
+        (0, Some(host)) => {
+            if context.one_in(2) {
+                let (elections, undrain) = (true, context.one_in(3));
+                let drain =
+                    SetHostDrainRequest { host: host.clone(), elections, undrain, ..Default::default() };
+                context.client.admin().set_host_drain(drain).await?;
+            }
+            request.leave_hosts.push(host);
+        }
+        (1, _) => {}
+        _ => request.to_candidate_id.clone_from(&target.id),
+    }
     context.client.admin().transfer(request).next().await.map(drop)
 }
 

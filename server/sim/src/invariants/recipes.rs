@@ -9,6 +9,7 @@ mod commits;
 mod event_history;
 mod exclusion;
 mod guards;
+mod moves;
 mod problems;
 pub mod progress;
 mod queue_order;
@@ -25,6 +26,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(guards::Guards::default()),
         Box::new(queue_order::QueueOrder::default()),
         Box::new(best_candidate::BestCandidate::default()),
+        Box::new(moves::Moves::default()),
         Box::new(commits::Commits),
         Box::new(slots::Slots::default()),
         Box::new(event_history::EventHistory),

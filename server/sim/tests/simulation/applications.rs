@@ -78,6 +78,7 @@ mod planted {
         lax_guard_is_detected: LaxGuard => "a guard holds exactly as long as its grant",
         stale_position_is_detected: StalePosition => "queues keep their order",
         worst_candidate_is_detected: WorstCandidate => "the best eligible candidate wins",
+        unasked_candidates_are_detected: UnaskedCandidates => "a leader is moved only after enough candidates have answered",
         unchecked_slot_is_detected: UncheckedSlot => "a slot starts at most once",
         early_cursor_is_detected: EarlyCursor => "the history matches what happened, or shows a gap",
         forgotten_lock_is_detected: ForgottenLock => "every waiter is served",

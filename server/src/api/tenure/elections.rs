@@ -1,5 +1,6 @@
 //! The `tenure.v1.Elections` service.
 
+mod renewals;
 mod transfer;
 
 use std::sync::Arc;

@@ -118,6 +118,7 @@ impl Registry for RegistryService {
         request: Request<SetHostDrainRequest>,
     ) -> Result<Response<SetHostDrainResponse>, Status> {
         let claims = match request.get_ref().service.as_str() {
+            "" if request.get_ref().elections => claims::to_operate_host_with_elections(),
             "" => claims::to_operate_host(),
             service => claims::to_write(SERVICE, service),
         };

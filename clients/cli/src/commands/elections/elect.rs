@@ -39,6 +39,7 @@ but 0. HTTP status 429 is only a warning, and so is exit code 1 with nagios:SCRI
 Among equal priorities, the candidate with the greatest rank wins. --rank-command runs while the
 candidate waits: every third of --ttl, and twice per second during a vacancy. If it fails, prints no
 integer, or takes more than a quarter of --ttl, the candidate is ineligible until it succeeds again.
+If it prints `decline: REASON`, `tenure why` and `tenure doctor` show that reason.
 
 Replicas need --id and `tenure policy election NAME --replicas ID,...`. After each term, --rank-command
 then receives TENURE_ENDED_EPOCH, and has 55s to stop following that term and print its final rank.
@@ -257,7 +258,7 @@ impl Elect {
         let command = Arc::new(RankCommand::new(script, self.ttl));
         let read = move |ended_epoch| {
             let command = command.clone();
-            async move { Ok::<_, !>(command.read(ended_epoch).await) }
+            async move { command.read(ended_epoch).await }
         };
         let read_final = read.clone();
         let candidate = candidate.rank_with(move || read(None));

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use rustix::process::Pid;
+use tenure_client::Decline;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::Command;
 
@@ -16,6 +17,8 @@ use crate::output::{escape, warn};
 const OUTPUT_MAX: u64 = 512;
 /// Time limit of a final reading. Like the other one, it is shorter than the library's.
 const FINAL_TIMEOUT: Duration = tenure_client::FINAL_READING_MAX.saturating_sub(Duration::from_secs(5));
+/// Starts the output of a command that declines, and publishes the rest as its reason.
+const DECLINE: &str = "decline:";
 const ENDED_EPOCH: &str = "TENURE_ENDED_EPOCH";
 
 pub struct RankCommand {
@@ -30,27 +33,42 @@ impl RankCommand {
         RankCommand { script, timeout: ttl / 4, is_failing: AtomicBool::default() }
     }
 
-    /// Returns the rank, or `None` if the command fails. Reports each change between the two.
+    /// Returns the rank, or `None` if the command fails. Reports each change of the eligibility.
     /// `ended_epoch` makes the reading a final one.
-    pub async fn read(&self, ended_epoch: Option<i64>) -> Option<i64> {
+    pub async fn read(&self, ended_epoch: Option<i64>) -> Result<Option<i64>, Decline> {
         let timeout = if ended_epoch.is_some() { FINAL_TIMEOUT } else { self.timeout };
         let result = match tokio::time::timeout(timeout, run(&self.script, ended_epoch)).await {
             Ok(Ok(result)) => result,
-            Ok(Err(error)) => Err(format!("cannot be run: {error}")),
-            Err(_) => Err(format!("did not finish within {timeout:?}")),
+            Ok(Err(error)) => Err(NoRank::Failed(format!("cannot be run: {error}"))),
+            Err(_) => Err(NoRank::Failed(format!("did not finish within {timeout:?}"))),
         };
 
         match (&result, self.is_failing.swap(result.is_err(), Ordering::Relaxed)) {
-            (Err(reason), false) => warn(&format!("this candidate is ineligible: --rank-command {reason}")),
+            (Err(NoRank::Failed(reason)), false) => {
+                warn(&format!("this candidate is ineligible: --rank-command {reason}"))
+            }
+            (Err(NoRank::Declined(reason)), false) => {
+                warn(&format!("this candidate declines: {}", escape(reason)))
+            }
             (Ok(rank), true) => warn(&format!("this candidate is eligible again, with rank {rank}")),
             _ => {}
         }
-        result.ok()
+        match result {
+            Err(NoRank::Declined(reason)) => Err(Decline(reason)),
+            result => Ok(result.ok()),
+        }
     }
 }
 
+#[derive(Debug, PartialEq)]
+enum NoRank {
+    /// What the command did. It stays in this process's log, because it may contain secrets.
+    Failed(String),
+    Declined(String),
+}
+
 /// Returns the number that a script prints, or what it did instead. Leaves no process behind.
-async fn run(script: &str, ended_epoch: Option<i64>) -> io::Result<Result<i64, String>> {
+async fn run(script: &str, ended_epoch: Option<i64>) -> io::Result<Result<i64, NoRank>> {
     let mut command = Command::new("/bin/sh");
     command.args(["-c", script]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command.env_remove(ENDED_EPOCH).envs(ended_epoch.map(|epoch| (ENDED_EPOCH, epoch.to_string())));
@@ -66,11 +84,16 @@ async fn run(script: &str, ended_epoch: Option<i64>) -> io::Result<Result<i64, S
     };
     let (stdout, stderr, status) = tokio::try_join!(stdout, stderr, status)?;
 
+    if let Some(reason) = stdout.strip_prefix(DECLINE) {
+        return Ok(Err(NoRank::Declined(reason.trim().lines().next().unwrap_or_default().to_owned())));
+    }
     let stderr = if stderr.is_empty() { stderr } else { format!(": {}", escape(&stderr)) };
     if !status.success() {
-        return Ok(Err(format!("failed ({status}){stderr}")));
+        return Ok(Err(NoRank::Failed(format!("failed ({status}){stderr}"))));
     }
-    Ok(stdout.parse().map_err(|_| format!("printed {stdout:?} instead of a 64-bit integer{stderr}")))
+    Ok(stdout
+        .parse()
+        .map_err(|_| NoRank::Failed(format!("printed {stdout:?} instead of a 64-bit integer{stderr}"))))
 }
 
 /// Reads a stream to its end, and returns its start without surrounding whitespace.
@@ -93,8 +116,13 @@ mod tests {
         assert_eq!(rank("echo ' -42'; yes | head -c 1000000 >&2").await, Ok(-42));
         assert_eq!(rank("sleep 600 & echo 7").await, Ok(7));
 
-        assert_eq!(rank("echo 7; echo down >&2; exit 2").await.unwrap_err(), "failed (exit status: 2): down");
-        assert_eq!(rank("echo 0/3000").await.unwrap_err(), "printed \"0/3000\" instead of a 64-bit integer");
-        assert_eq!(rank("true").await.unwrap_err(), "printed \"\" instead of a 64-bit integer");
+        let failed = |text: &str| Err(NoRank::Failed(text.to_owned()));
+        assert_eq!(
+            rank("echo decline: no data; echo 7; exit 2").await,
+            Err(NoRank::Declined("no data".to_owned()))
+        );
+        assert_eq!(rank("echo 7; echo down >&2; exit 2").await, failed("failed (exit status: 2): down"));
+        assert_eq!(rank("echo 0/3000").await, failed("printed \"0/3000\" instead of a 64-bit integer"));
+        assert_eq!(rank("true").await, failed("printed \"\" instead of a 64-bit integer"));
     }
 }

@@ -263,6 +263,9 @@ fn explain_election(name: &str, state: &ElectionLeaderResponse) -> String {
         None if count == 0 => text.push_str(" There are no other candidates."),
         None => text.push_str(&format!(" Waiting candidates: {count}; none can be elected.")),
     }
+    for candidate in eligible.iter().filter(|candidate| candidate.drained).take(INELIGIBLE_NAMED_MAX) {
+        text.push_str(&format!(" The candidate {} is on a drained host.", candidate.id));
+    }
     for candidate in ineligible.iter().take(INELIGIBLE_NAMED_MAX) {
         text.push_str(&format!(" The candidate {} {}.", candidate.id, candidate.ineligible_reason));
     }

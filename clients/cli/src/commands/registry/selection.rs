@@ -7,10 +7,11 @@ use clap::builder::NonEmptyStringValueParser;
 use tenure_client::{Client, Error};
 use tenure_proto::registry::normalize_host;
 use tenure_proto::tenure::v1::set_instance_request::Change;
-use tenure_proto::tenure::v1::{Drain, Registration, SetHostDrainRequest, SetInstanceRequest};
+use tenure_proto::tenure::v1::{Registration, SetHostDrainRequest, SetInstanceRequest};
 use tonic::Code;
 
 use super::instance::{apply_change, update_instance};
+use crate::commands::elections::host_leaders::HostElections;
 use crate::connection::Endpoints;
 use crate::failure::Failure;
 use crate::output::hosts::{Placed, kept_drains, place_instances};
@@ -20,7 +21,7 @@ use crate::output::{escape, print_line, warn};
 pub struct Selection {
     /// Name of the service; optional with --host
     #[arg(required_unless_present = "host")]
-    service: Option<String>,
+    pub(super) service: Option<String>,
     /// ID of the instance
     #[arg(required_unless_present = "host", conflicts_with = "host")]
     id: Option<String>,
@@ -30,54 +31,15 @@ pub struct Selection {
 }
 
 impl Selection {
-    /// Drains the instances. With `keep`, also those that register on the host later.
-    pub async fn drain(
-        self,
-        endpoints: &Endpoints,
-        drain: Drain,
-        keep: bool,
-        force: bool,
-    ) -> Result<(), Failure> {
-        let Some(host) = self.host.as_deref().map(normalize_host) else {
-            return self.update_one(endpoints, Change::Drain(drain), force).await;
-        };
-        let client = endpoints.client()?;
-
-        // The drain is stored first, so that no instance can register unseen in between.
-        if keep {
-            let service = self.service.clone().unwrap_or_default();
-            let reason = drain.reason.clone();
-            let request = SetHostDrainRequest { host: host.clone(), service, reason, undrain: false };
-            client.admin().set_host_drain(request).await.map_err(|error| self.explain(error))?;
-            print_line(&format!("{} stays drained until `tenure undrain`", escape(&host)))?;
-        }
-
-        let (found, others) = self.find(&client, &host).await?;
-        if found.is_empty() && !keep {
-            return Err(Failure::failed(format!("{}, or pass --keep if it is absent", not_found(&host))));
-        } else if found.is_empty() {
-            warn(&not_found(&host));
-        }
-        warn_of_neighbours(&found, &others);
-
-        let change = |instance: &Placed| {
-            let is_covered = keep && instance.names.contains(&host);
-            if keep && !is_covered {
-                warn(&format!(
-                    "{} does not name its machine, so only its ID stays drained; also drain its address",
-                    name_of(instance)
-                ));
-            }
-            let host = if is_covered { &host } else { drained_host(instance).unwrap_or_default() };
-            Change::Drain(Drain { host: host.to_owned(), ..drain.clone() })
-        };
-        update_all(&client, &host, &found, change, "drained", force).await
+    /// Returns the normalized name of the host, if one is selected.
+    pub(super) fn host(&self) -> Option<String> {
+        self.host.as_deref().map(normalize_host)
     }
 
     /// Ends the drains of the instances, and the kept drains of the host.
     pub async fn undrain(self, endpoints: &Endpoints) -> Result<(), Failure> {
         let force = false;
-        let Some(host) = self.host.as_deref().map(normalize_host) else {
+        let Some(host) = self.host() else {
             return self.update_one(endpoints, Change::Undrain(true), force).await;
         };
         let client = endpoints.client()?;
@@ -97,7 +59,11 @@ impl Selection {
 
         let (found, _) = self.find(&client, &host).await?;
         if found.is_empty() && !was_kept {
-            return Err(Failure::failed(not_found(&host)));
+            // A drain that was not kept has only moved the host's leaders.
+            let elections = HostElections::read(&client, std::slice::from_ref(&host)).await;
+            if self.service.is_some() || elections.ok().is_none_or(|found| found.is_empty()) {
+                return Err(Failure::failed(not_found(&host)));
+            }
         }
 
         // A drain can be kept under another name of the host, or for more services than were named.
@@ -110,13 +76,22 @@ impl Selection {
         update_all(&client, &host, &found, |_| Change::Undrain(true), "undrained", force).await
     }
 
-    async fn update_one(self, endpoints: &Endpoints, change: Change, force: bool) -> Result<(), Failure> {
+    pub(super) async fn update_one(
+        self,
+        endpoints: &Endpoints,
+        change: Change,
+        force: bool,
+    ) -> Result<(), Failure> {
         let service = self.service.unwrap_or_default();
         update_instance(endpoints, service, self.id.unwrap_or_default(), change, force).await
     }
 
     /// Returns the instances on `host`, and all others.
-    async fn find(&self, client: &Client, host: &str) -> Result<(Vec<Placed>, Vec<Placed>), Failure> {
+    pub(super) async fn find(
+        &self,
+        client: &Client,
+        host: &str,
+    ) -> Result<(Vec<Placed>, Vec<Placed>), Failure> {
         let mut all =
             place_instances(client, self.service.clone()).await.map_err(|error| self.explain(error))?;
         all.retain(|placed| !placed.is_absent);
@@ -137,7 +112,7 @@ impl Selection {
         }))
     }
 
-    fn explain(&self, error: Error) -> Failure {
+    pub(super) fn explain(&self, error: Error) -> Failure {
         match error {
             Error::Refused { code: Code::PermissionDenied, .. } if self.service.is_none() => {
                 Failure::failed(format!("cannot select all services: {error}; name a service before --host"))
@@ -148,7 +123,7 @@ impl Selection {
 }
 
 /// Changes each instance. If one is refused, continues and fails at the end.
-async fn update_all(
+pub(super) async fn update_all(
     client: &Client,
     host: &str,
     instances: &[Placed],
@@ -186,7 +161,7 @@ async fn update_all(
 
 /// Warns of instances that keep their traffic although they share a host with a selected one, as
 /// those at the machine's second address do.
-fn warn_of_neighbours(selected: &[Placed], others: &[Placed]) {
+pub(super) fn warn_of_neighbours(selected: &[Placed], others: &[Placed]) {
     let hosts: BTreeSet<&String> = selected.iter().map(|instance| &instance.host).collect();
     for other in others.iter().filter(|other| other.is_routable && hosts.contains(&other.host)) {
         warn(&format!(
@@ -199,14 +174,14 @@ fn warn_of_neighbours(selected: &[Placed], others: &[Placed]) {
 }
 
 /// Returns the host whose kept drain the instance has.
-fn drained_host(instance: &Placed) -> Option<&str> {
+pub(super) fn drained_host(instance: &Placed) -> Option<&str> {
     instance.drain.as_ref().map(|drain| drain.host.as_str()).filter(|host| !host.is_empty())
 }
 
-fn name_of(Placed { registration, .. }: &Placed) -> String {
+pub(super) fn name_of(Placed { registration, .. }: &Placed) -> String {
     format!("{} of {}", registration.id, registration.service)
 }
 
-fn not_found(host: &str) -> String {
+pub(super) fn not_found(host: &str) -> String {
     format!("no registered instance is on {host}; check the name with `tenure ls hosts`")
 }

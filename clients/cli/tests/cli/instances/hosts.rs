@@ -92,7 +92,7 @@ fn limited_user_keeps_a_drain_only_for_their_service() {
     member.ok("--user app:a undrain web --host node1");
 
     let listed = member.ok("--user root:r ls hosts");
-    assert!(listed.contains("all services on node1") && !listed.contains("web"), "{listed}");
+    assert!(listed.contains("all services and elections on node1") && !listed.contains("web"), "{listed}");
 }
 
 #[test]

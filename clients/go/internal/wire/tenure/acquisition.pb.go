@@ -207,7 +207,10 @@ type Acquisition struct {
 	// previous report. The waiter then need not repeat its request.
 	Guard *Guard `protobuf:"bytes,7,opt,name=guard,proto3" json:"guard,omitempty"`
 	// With `guard`: the epoch of a term.
-	Epoch         int64 `protobuf:"varint,8,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	Epoch int64 `protobuf:"varint,8,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	// A transfer asks whether this candidate or leader is alive. Send this request to `UpdateCandidate`;
+	// a waiting candidate with a live rank adds a new reading.
+	Question      *UpdateCandidateRequest `protobuf:"bytes,9,opt,name=question,proto3" json:"question,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -296,6 +299,13 @@ func (x *Acquisition) GetEpoch() int64 {
 		return x.Epoch
 	}
 	return 0
+}
+
+func (x *Acquisition) GetQuestion() *UpdateCandidateRequest {
+	if x != nil {
+		return x.Question
+	}
+	return nil
 }
 
 // The forced end of a grant.
@@ -453,7 +463,7 @@ const file_tenure_v1_acquisition_proto_rawDesc = "" +
 	"\x1btenure/v1/acquisition.proto\x12\x17tenure.client.tenure.v1\x1a\x18tenure/v1/election.proto\x1a\x15tenure/v1/guard.proto\x1a\x14tenure/v1/lock.proto\"u\n" +
 	"\rSessionReport\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x03R\brevision\x12H\n" +
-	"\facquisitions\x18\x02 \x03(\v2$.tenure.client.tenure.v1.AcquisitionR\facquisitions\"\xee\x03\n" +
+	"\facquisitions\x18\x02 \x03(\v2$.tenure.client.tenure.v1.AcquisitionR\facquisitions\"\xbb\x04\n" +
 	"\vAcquisition\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x03R\x02id\x12@\n" +
 	"\x05state\x18\x02 \x01(\x0e2*.tenure.client.tenure.v1.Acquisition.StateR\x05state\x12\x14\n" +
@@ -464,7 +474,8 @@ const file_tenure_v1_acquisition_proto_rawDesc = "" +
 	"revocation\x18\x06 \x01(\v2#.tenure.client.tenure.v1.RevocationR\n" +
 	"revocation\x124\n" +
 	"\x05guard\x18\a \x01(\v2\x1e.tenure.client.tenure.v1.GuardR\x05guard\x12\x14\n" +
-	"\x05epoch\x18\b \x01(\x03R\x05epoch\"E\n" +
+	"\x05epoch\x18\b \x01(\x03R\x05epoch\x12K\n" +
+	"\bquestion\x18\t \x01(\v2/.tenure.client.tenure.v1.UpdateCandidateRequestR\bquestion\"E\n" +
 	"\x05State\x12\x15\n" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\v\n" +
 	"\aWAITING\x10\x01\x12\v\n" +
@@ -516,6 +527,7 @@ var file_tenure_v1_acquisition_proto_goTypes = []any{
 	(*LockEvent_ReleaseRequested)(nil), // 6: tenure.client.tenure.v1.LockEvent.ReleaseRequested
 	(*Handover)(nil),                   // 7: tenure.client.tenure.v1.Handover
 	(*Guard)(nil),                      // 8: tenure.client.tenure.v1.Guard
+	(*UpdateCandidateRequest)(nil),     // 9: tenure.client.tenure.v1.UpdateCandidateRequest
 }
 var file_tenure_v1_acquisition_proto_depIdxs = []int32{
 	3, // 0: tenure.client.tenure.v1.SessionReport.acquisitions:type_name -> tenure.client.tenure.v1.Acquisition
@@ -524,13 +536,14 @@ var file_tenure_v1_acquisition_proto_depIdxs = []int32{
 	7, // 3: tenure.client.tenure.v1.Acquisition.handover:type_name -> tenure.client.tenure.v1.Handover
 	4, // 4: tenure.client.tenure.v1.Acquisition.revocation:type_name -> tenure.client.tenure.v1.Revocation
 	8, // 5: tenure.client.tenure.v1.Acquisition.guard:type_name -> tenure.client.tenure.v1.Guard
-	1, // 6: tenure.client.tenure.v1.Revocation.cause:type_name -> tenure.client.tenure.v1.Revocation.Cause
-	4, // 7: tenure.client.tenure.v1.RevocationRecord.revocation:type_name -> tenure.client.tenure.v1.Revocation
-	8, // [8:8] is the sub-list for method output_type
-	8, // [8:8] is the sub-list for method input_type
-	8, // [8:8] is the sub-list for extension type_name
-	8, // [8:8] is the sub-list for extension extendee
-	0, // [0:8] is the sub-list for field type_name
+	9, // 6: tenure.client.tenure.v1.Acquisition.question:type_name -> tenure.client.tenure.v1.UpdateCandidateRequest
+	1, // 7: tenure.client.tenure.v1.Revocation.cause:type_name -> tenure.client.tenure.v1.Revocation.Cause
+	4, // 8: tenure.client.tenure.v1.RevocationRecord.revocation:type_name -> tenure.client.tenure.v1.Revocation
+	9, // [9:9] is the sub-list for method output_type
+	9, // [9:9] is the sub-list for method input_type
+	9, // [9:9] is the sub-list for extension type_name
+	9, // [9:9] is the sub-list for extension extendee
+	0, // [0:9] is the sub-list for field type_name
 }
 
 func init() { file_tenure_v1_acquisition_proto_init() }

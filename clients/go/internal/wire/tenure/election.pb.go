@@ -495,21 +495,23 @@ const (
 	TransferEvent_BUSY TransferEvent_Reason = 4
 	// The election is vacant.
 	TransferEvent_NO_LEADER TransferEvent_Reason = 5
-	// Another candidate reported a greater final rank.
+	// Another candidate answered with a greater rank, or reported a greater final rank.
 	TransferEvent_TARGET_BEHIND TransferEvent_Reason = 6
 	// The target did not report its final rank before the deadline.
 	TransferEvent_TARGET_SILENT TransferEvent_Reason = 7
-	// Too few candidates stand for the policy's quorum, or reported before the deadline.
+	// Too few candidates stand for the policy's quorum, or answered or reported before the deadline.
 	TransferEvent_TOO_FEW_REPORTS TransferEvent_Reason = 8
 	// With `accept_loss`: the election has a leader or no quorum, or waits for a revocation or a delay.
 	TransferEvent_NO_LOSS TransferEvent_Reason = 9
-	// The target's session has ended without a renewal. If the phase REQUESTED came before, the target
+	// The target has not answered. If the phase REQUESTED came before, the target
 	// was elected first.
 	TransferEvent_TARGET_UNHEARD TransferEvent_Reason = 10
 	// The policy's preemption would replace the target with a candidate of greater priority.
 	TransferEvent_WOULD_BE_PREEMPTED TransferEvent_Reason = 11
 	// The quorum needs the leader, which has not declared `stands_again`.
 	TransferEvent_QUORUM_NEEDS_LEADER TransferEvent_Reason = 12
+	// Without a named target: no undrained candidate can take over.
+	TransferEvent_NO_SUCCESSOR TransferEvent_Reason = 13
 )
 
 // Enum value maps for TransferEvent_Reason.
@@ -528,6 +530,7 @@ var (
 		10: "TARGET_UNHEARD",
 		11: "WOULD_BE_PREEMPTED",
 		12: "QUORUM_NEEDS_LEADER",
+		13: "NO_SUCCESSOR",
 	}
 	TransferEvent_Reason_value = map[string]int32{
 		"NONE":                0,
@@ -543,6 +546,7 @@ var (
 		"TARGET_UNHEARD":      10,
 		"WOULD_BE_PREEMPTED":  11,
 		"QUORUM_NEEDS_LEADER": 12,
+		"NO_SUCCESSOR":        13,
 	}
 )
 
@@ -777,8 +781,16 @@ type Candidate struct {
 	// Time at which it became a candidate, like the times of a term.
 	SinceUnixMs int64 `protobuf:"varint,16,opt,name=since_unix_ms,json=sinceUnixMs,proto3" json:"since_unix_ms,omitempty"`
 	// As in CampaignRequest.
-	NeedsQuorum   bool `protobuf:"varint,17,opt,name=needs_quorum,json=needsQuorum,proto3" json:"needs_quorum,omitempty"`
-	StandsAgain   bool `protobuf:"varint,18,opt,name=stands_again,json=standsAgain,proto3" json:"stands_again,omitempty"`
+	NeedsQuorum      bool `protobuf:"varint,17,opt,name=needs_quorum,json=needsQuorum,proto3" json:"needs_quorum,omitempty"`
+	StandsAgain      bool `protobuf:"varint,18,opt,name=stands_again,json=standsAgain,proto3" json:"stands_again,omitempty"`
+	AnswersQuestions bool `protobuf:"varint,19,opt,name=answers_questions,json=answersQuestions,proto3" json:"answers_questions,omitempty"`
+	// The latest question that a transfer has asked it, and the latest that it has answered.
+	Question int64 `protobuf:"varint,20,opt,name=question,proto3" json:"question,omitempty"`
+	Answered int64 `protobuf:"varint,21,opt,name=answered,proto3" json:"answered,omitempty"`
+	// Set only by `Leader`: its host has a kept drain.
+	Drained bool `protobuf:"varint,22,opt,name=drained,proto3" json:"drained,omitempty"`
+	// As in CampaignRequest.
+	DeclineReason string `protobuf:"bytes,23,opt,name=decline_reason,json=declineReason,proto3" json:"decline_reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -937,6 +949,41 @@ func (x *Candidate) GetStandsAgain() bool {
 		return x.StandsAgain
 	}
 	return false
+}
+
+func (x *Candidate) GetAnswersQuestions() bool {
+	if x != nil {
+		return x.AnswersQuestions
+	}
+	return false
+}
+
+func (x *Candidate) GetQuestion() int64 {
+	if x != nil {
+		return x.Question
+	}
+	return 0
+}
+
+func (x *Candidate) GetAnswered() int64 {
+	if x != nil {
+		return x.Answered
+	}
+	return 0
+}
+
+func (x *Candidate) GetDrained() bool {
+	if x != nil {
+		return x.Drained
+	}
+	return false
+}
+
+func (x *Candidate) GetDeclineReason() string {
+	if x != nil {
+		return x.DeclineReason
+	}
+	return ""
 }
 
 // The vacancy for which a rank is final.
@@ -1269,9 +1316,11 @@ type Handover struct {
 	// Started by the policy's preemption rule, not by an operator.
 	Preemption bool `protobuf:"varint,8,opt,name=preemption,proto3" json:"preemption,omitempty"`
 	// As in TransferRequest.
-	SkipDelay     bool `protobuf:"varint,9,opt,name=skip_delay,json=skipDelay,proto3" json:"skip_delay,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	SkipDelay bool `protobuf:"varint,9,opt,name=skip_delay,json=skipDelay,proto3" json:"skip_delay,omitempty"`
+	// In a transfer without a named target: the sessions of the other candidates that may lead instead.
+	AlternativeSessionIds []int64 `protobuf:"varint,10,rep,packed,name=alternative_session_ids,json=alternativeSessionIds,proto3" json:"alternative_session_ids,omitempty"`
+	unknownFields         protoimpl.UnknownFields
+	sizeCache             protoimpl.SizeCache
 }
 
 func (x *Handover) Reset() {
@@ -1367,6 +1416,13 @@ func (x *Handover) GetSkipDelay() bool {
 	return false
 }
 
+func (x *Handover) GetAlternativeSessionIds() []int64 {
+	if x != nil {
+		return x.AlternativeSessionIds
+	}
+	return nil
+}
+
 type CampaignRequest struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	Name        string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -1392,7 +1448,13 @@ type CampaignRequest struct {
 	// The candidate relies on final ranks, and is ineligible while the election has no quorum.
 	NeedsQuorum bool `protobuf:"varint,13,opt,name=needs_quorum,json=needsQuorum,proto3" json:"needs_quorum,omitempty"`
 	// The candidate returns after its term, so a transfer can count on it for the quorum.
-	StandsAgain   bool `protobuf:"varint,14,opt,name=stands_again,json=standsAgain,proto3" json:"stands_again,omitempty"`
+	StandsAgain bool `protobuf:"varint,14,opt,name=stands_again,json=standsAgain,proto3" json:"stands_again,omitempty"`
+	// The candidate answers the `question` of its session's reports. Otherwise a transfer waits for the
+	// session's next renewal.
+	AnswersQuestions bool `protobuf:"varint,15,opt,name=answers_questions,json=answersQuestions,proto3" json:"answers_questions,omitempty"`
+	// With `ineligible`: why the application declines. Every reader of the election sees its first
+	// 256 bytes.
+	DeclineReason string `protobuf:"bytes,16,opt,name=decline_reason,json=declineReason,proto3" json:"decline_reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1523,6 +1585,20 @@ func (x *CampaignRequest) GetStandsAgain() bool {
 		return x.StandsAgain
 	}
 	return false
+}
+
+func (x *CampaignRequest) GetAnswersQuestions() bool {
+	if x != nil {
+		return x.AnswersQuestions
+	}
+	return false
+}
+
+func (x *CampaignRequest) GetDeclineReason() string {
+	if x != nil {
+		return x.DeclineReason
+	}
+	return ""
 }
 
 type CampaignEvent struct {
@@ -1801,6 +1877,10 @@ type UpdateCandidateRequest struct {
 	// Set by a leader as soon as its work is asked to stop: the token of its term. Only `name` goes with
 	// it. The election is reported as a problem if the term lasts another 45 s.
 	StoppingToken int64 `protobuf:"varint,12,opt,name=stopping_token,json=stoppingToken,proto3" json:"stopping_token,omitempty"`
+	// Answers the question with this number. With `seq` 0, nothing else changes, and the candidate may lead.
+	Question int64 `protobuf:"varint,13,opt,name=question,proto3" json:"question,omitempty"`
+	// As in CampaignRequest. It is replaced whenever `ineligible` is set.
+	DeclineReason string `protobuf:"bytes,14,opt,name=decline_reason,json=declineReason,proto3" json:"decline_reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1917,6 +1997,20 @@ func (x *UpdateCandidateRequest) GetStoppingToken() int64 {
 		return x.StoppingToken
 	}
 	return 0
+}
+
+func (x *UpdateCandidateRequest) GetQuestion() int64 {
+	if x != nil {
+		return x.Question
+	}
+	return 0
+}
+
+func (x *UpdateCandidateRequest) GetDeclineReason() string {
+	if x != nil {
+		return x.DeclineReason
+	}
+	return ""
 }
 
 type UpdateCandidateResponse struct {
@@ -2385,11 +2479,12 @@ type TransferRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// Chosen by the client; a new one for each switchover.
-	TransferId    string `protobuf:"bytes,2,opt,name=transfer_id,json=transferId,proto3" json:"transfer_id,omitempty"`
+	TransferId string `protobuf:"bytes,2,opt,name=transfer_id,json=transferId,proto3" json:"transfer_id,omitempty"`
+	// Empty: the best undrained candidate that answers. The transfer then succeeds if any of those leads.
 	ToCandidateId string `protobuf:"bytes,3,opt,name=to_candidate_id,json=toCandidateId,proto3" json:"to_candidate_id,omitempty"`
 	// 0: the first candidate with that id.
 	ToSessionId int64 `protobuf:"varint,4,opt,name=to_session_id,json=toSessionId,proto3" json:"to_session_id,omitempty"`
-	// Time that the leader has for the handover, 1 to 3,600 seconds; 0: 30.
+	// Time for the questions, which get at most half, and then for the handover. 1 to 3,600 seconds; 0: 30.
 	DeadlineS int64 `protobuf:"varint,5,opt,name=deadline_s,json=deadlineS,proto3" json:"deadline_s,omitempty"`
 	// At the deadline, depose a leader that has not handed over. The target leads after the policy's
 	// lock delay. Without `force` the leader stays.
@@ -2397,7 +2492,7 @@ type TransferRequest struct {
 	// Name of the operator, for the record.
 	RequestedBy string `protobuf:"bytes,7,opt,name=requested_by,json=requestedBy,proto3" json:"requested_by,omitempty"`
 	// With `force`: the target leads at the deadline, without waiting for the deposed leader or for
-	// the lock delay. The leader is asked without waiting for the target's renewal.
+	// the lock delay. No candidate is asked first.
 	SkipDelay bool `protobuf:"varint,8,opt,name=skip_delay,json=skipDelay,proto3" json:"skip_delay,omitempty"`
 	// If set, the transfer is SUPERSEDED unless the latest term has this epoch.
 	Epoch *int64 `protobuf:"varint,9,opt,name=epoch,proto3,oneof" json:"epoch,omitempty"`
@@ -2405,7 +2500,11 @@ type TransferRequest struct {
 	// missing replicas have. It must have the greatest final rank. Needs `epoch` and the root role.
 	AcceptLoss bool `protobuf:"varint,10,opt,name=accept_loss,json=acceptLoss,proto3" json:"accept_loss,omitempty"`
 	// Proceed despite WOULD_BE_PREEMPTED and QUORUM_NEEDS_LEADER.
-	Confirmed     bool `protobuf:"varint,11,opt,name=confirmed,proto3" json:"confirmed,omitempty"`
+	Confirmed bool `protobuf:"varint,11,opt,name=confirmed,proto3" json:"confirmed,omitempty"`
+	// Instead of a target: up to 64 names of a host that is being drained. Its candidates, and those of
+	// other drained hosts, neither take over nor count for the quorum. A leader elsewhere stays, and the
+	// outcome is COMMITTED with its epoch if the quorum is safe.
+	LeaveHosts    []string `protobuf:"bytes,12,rep,name=leave_hosts,json=leaveHosts,proto3" json:"leave_hosts,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2517,15 +2616,25 @@ func (x *TransferRequest) GetConfirmed() bool {
 	return false
 }
 
+func (x *TransferRequest) GetLeaveHosts() []string {
+	if x != nil {
+		return x.LeaveHosts
+	}
+	return nil
+}
+
 type TransferEvent struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Header *etcd.ResponseHeader   `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
 	Phase  TransferEvent_Phase    `protobuf:"varint,2,opt,name=phase,proto3,enum=tenure.client.tenure.v1.TransferEvent_Phase" json:"phase,omitempty"`
 	Reason TransferEvent_Reason   `protobuf:"varint,3,opt,name=reason,proto3,enum=tenure.client.tenure.v1.TransferEvent_Reason" json:"reason,omitempty"`
 	// COMMITTED and FORCED: epoch and token of the target's term.
-	Epoch         int64     `protobuf:"varint,4,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	Token         int64     `protobuf:"varint,5,opt,name=token,proto3" json:"token,omitempty"`
-	Handover      *Handover `protobuf:"bytes,6,opt,name=handover,proto3" json:"handover,omitempty"`
+	Epoch int64 `protobuf:"varint,4,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	Token int64 `protobuf:"varint,5,opt,name=token,proto3" json:"token,omitempty"`
+	// After a success, it names the candidate that leads.
+	Handover *Handover `protobuf:"bytes,6,opt,name=handover,proto3" json:"handover,omitempty"`
+	// ABORTED: the reason as a sentence, if it has particulars.
+	Detail        string `protobuf:"bytes,7,opt,name=detail,proto3" json:"detail,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2600,6 +2709,13 @@ func (x *TransferEvent) GetHandover() *Handover {
 		return x.Handover
 	}
 	return nil
+}
+
+func (x *TransferEvent) GetDetail() string {
+	if x != nil {
+		return x.Detail
+	}
+	return ""
 }
 
 // Stored value of a completed transfer's key.
@@ -3693,9 +3809,10 @@ type ListElectionsRequest struct {
 	// Return names after this one: the last name of the previous page.
 	After string `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"`
 	// Page size; 0: 40; at most 40.
-	Limit         int64 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Limit          int64 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
+	WithPlacements bool  `protobuf:"varint,4,opt,name=with_placements,json=withPlacements,proto3" json:"with_placements,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ListElectionsRequest) Reset() {
@@ -3747,6 +3864,13 @@ func (x *ListElectionsRequest) GetLimit() int64 {
 		return x.Limit
 	}
 	return 0
+}
+
+func (x *ListElectionsRequest) GetWithPlacements() bool {
+	if x != nil {
+		return x.WithPlacements
+	}
+	return false
 }
 
 type ListElectionsResponse struct {
@@ -4316,6 +4440,68 @@ func (x *ElectionPolicy_Replicas) GetIds() []string {
 	return nil
 }
 
+// Where the leader or some candidates run.
+type ListElectionsResponse_Placement struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The label `host` and the host in the value, as far as they exist, in the form of HostDrain.
+	Hosts         []string `protobuf:"bytes,1,rep,name=hosts,proto3" json:"hosts,omitempty"`
+	Leads         bool     `protobuf:"varint,2,opt,name=leads,proto3" json:"leads,omitempty"`
+	Ineligible    bool     `protobuf:"varint,3,opt,name=ineligible,proto3" json:"ineligible,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListElectionsResponse_Placement) Reset() {
+	*x = ListElectionsResponse_Placement{}
+	mi := &file_tenure_v1_election_proto_msgTypes[48]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListElectionsResponse_Placement) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListElectionsResponse_Placement) ProtoMessage() {}
+
+func (x *ListElectionsResponse_Placement) ProtoReflect() protoreflect.Message {
+	mi := &file_tenure_v1_election_proto_msgTypes[48]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListElectionsResponse_Placement.ProtoReflect.Descriptor instead.
+func (*ListElectionsResponse_Placement) Descriptor() ([]byte, []int) {
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{33, 0}
+}
+
+func (x *ListElectionsResponse_Placement) GetHosts() []string {
+	if x != nil {
+		return x.Hosts
+	}
+	return nil
+}
+
+func (x *ListElectionsResponse_Placement) GetLeads() bool {
+	if x != nil {
+		return x.Leads
+	}
+	return false
+}
+
+func (x *ListElectionsResponse_Placement) GetIneligible() bool {
+	if x != nil {
+		return x.Ineligible
+	}
+	return false
+}
+
 type ListElectionsResponse_Election struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Name   string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -4323,14 +4509,15 @@ type ListElectionsResponse_Election struct {
 	// The current term; if vacant, the last one, if there was any.
 	Term *ElectionTerm `protobuf:"bytes,3,opt,name=term,proto3" json:"term,omitempty"`
 	// Number of waiting candidates.
-	Candidates    int64 `protobuf:"varint,4,opt,name=candidates,proto3" json:"candidates,omitempty"`
+	Candidates    int64                              `protobuf:"varint,4,opt,name=candidates,proto3" json:"candidates,omitempty"`
+	Placements    []*ListElectionsResponse_Placement `protobuf:"bytes,5,rep,name=placements,proto3" json:"placements,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListElectionsResponse_Election) Reset() {
 	*x = ListElectionsResponse_Election{}
-	mi := &file_tenure_v1_election_proto_msgTypes[48]
+	mi := &file_tenure_v1_election_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4342,7 +4529,7 @@ func (x *ListElectionsResponse_Election) String() string {
 func (*ListElectionsResponse_Election) ProtoMessage() {}
 
 func (x *ListElectionsResponse_Election) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[48]
+	mi := &file_tenure_v1_election_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4355,7 +4542,7 @@ func (x *ListElectionsResponse_Election) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListElectionsResponse_Election.ProtoReflect.Descriptor instead.
 func (*ListElectionsResponse_Election) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{33, 0}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{33, 1}
 }
 
 func (x *ListElectionsResponse_Election) GetName() string {
@@ -4386,11 +4573,18 @@ func (x *ListElectionsResponse_Election) GetCandidates() int64 {
 	return 0
 }
 
+func (x *ListElectionsResponse_Election) GetPlacements() []*ListElectionsResponse_Placement {
+	if x != nil {
+		return x.Placements
+	}
+	return nil
+}
+
 var File_tenure_v1_election_proto protoreflect.FileDescriptor
 
 const file_tenure_v1_election_proto_rawDesc = "" +
 	"\n" +
-	"\x18tenure/v1/election.proto\x12\x17tenure.client.tenure.v1\x1a\x11etcd/header.proto\x1a\x15tenure/v1/guard.proto\"\xcd\x05\n" +
+	"\x18tenure/v1/election.proto\x12\x17tenure.client.tenure.v1\x1a\x11etcd/header.proto\x1a\x15tenure/v1/guard.proto\"\xf3\x06\n" +
 	"\tCandidate\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1d\n" +
 	"\n" +
@@ -4413,7 +4607,12 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\x0ereport_missing\x18\x0f \x01(\bR\rreportMissing\x12\"\n" +
 	"\rsince_unix_ms\x18\x10 \x01(\x03R\vsinceUnixMs\x12!\n" +
 	"\fneeds_quorum\x18\x11 \x01(\bR\vneedsQuorum\x12!\n" +
-	"\fstands_again\x18\x12 \x01(\bR\vstandsAgain\x1a9\n" +
+	"\fstands_again\x18\x12 \x01(\bR\vstandsAgain\x12+\n" +
+	"\x11answers_questions\x18\x13 \x01(\bR\x10answersQuestions\x12\x1a\n" +
+	"\bquestion\x18\x14 \x01(\x03R\bquestion\x12\x1a\n" +
+	"\banswered\x18\x15 \x01(\x03R\banswered\x12\x18\n" +
+	"\adrained\x18\x16 \x01(\bR\adrained\x12%\n" +
+	"\x0edecline_reason\x18\x17 \x01(\tR\rdeclineReason\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"L\n" +
@@ -4456,7 +4655,7 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\x06CLOSED\x10\x05\"B\n" +
 	"\tFinalRank\x12!\n" +
 	"\fcandidate_id\x18\x01 \x01(\tR\vcandidateId\x12\x12\n" +
-	"\x04rank\x18\x02 \x01(\x03R\x04rank\"\xa4\x02\n" +
+	"\x04rank\x18\x02 \x01(\x03R\x04rank\"\xdc\x02\n" +
 	"\bHandover\x12\x1f\n" +
 	"\vtransfer_id\x18\x01 \x01(\tR\n" +
 	"transferId\x12\x14\n" +
@@ -4471,7 +4670,9 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"preemption\x18\b \x01(\bR\n" +
 	"preemption\x12\x1d\n" +
 	"\n" +
-	"skip_delay\x18\t \x01(\bR\tskipDelay\"\xc8\x04\n" +
+	"skip_delay\x18\t \x01(\bR\tskipDelay\x126\n" +
+	"\x17alternative_session_ids\x18\n" +
+	" \x03(\x03R\x15alternativeSessionIds\"\x9c\x05\n" +
 	"\x0fCampaignRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
 	"\n" +
@@ -4490,7 +4691,9 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\tlive_rank\x18\v \x01(\bR\bliveRank\x120\n" +
 	"\x14proclaims_when_ready\x18\f \x01(\bR\x12proclaimsWhenReady\x12!\n" +
 	"\fneeds_quorum\x18\r \x01(\bR\vneedsQuorum\x12!\n" +
-	"\fstands_again\x18\x0e \x01(\bR\vstandsAgain\x1a9\n" +
+	"\fstands_again\x18\x0e \x01(\bR\vstandsAgain\x12+\n" +
+	"\x11answers_questions\x18\x0f \x01(\bR\x10answersQuestions\x12%\n" +
+	"\x0edecline_reason\x18\x10 \x01(\tR\rdeclineReason\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xcd\b\n" +
@@ -4538,7 +4741,7 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\vUNSPECIFIED\x10\x00\x12\n" +
 	"\n" +
 	"\x06QUEUED\x10\x01\x12\v\n" +
-	"\aLEADING\x10\x02\"\xbd\x04\n" +
+	"\aLEADING\x10\x02\"\x80\x05\n" +
 	"\x16UpdateCandidateRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
 	"\n" +
@@ -4556,7 +4759,9 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	" \x01(\bR\rreplaceLabels\x12$\n" +
 	"\vended_epoch\x18\v \x01(\x03H\x04R\n" +
 	"endedEpoch\x88\x01\x01\x12%\n" +
-	"\x0estopping_token\x18\f \x01(\x03R\rstoppingToken\x1a9\n" +
+	"\x0estopping_token\x18\f \x01(\x03R\rstoppingToken\x12\x1a\n" +
+	"\bquestion\x18\r \x01(\x03R\bquestion\x12%\n" +
+	"\x0edecline_reason\x18\x0e \x01(\tR\rdeclineReason\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\v\n" +
@@ -4622,7 +4827,7 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\vUNSPECIFIED\x10\x00\x12\r\n" +
 	"\tWITHDRAWN\x10\x01\x12\f\n" +
 	"\bRESIGNED\x10\x02\x12\x10\n" +
-	"\fNOT_STANDING\x10\x03\"\xed\x02\n" +
+	"\fNOT_STANDING\x10\x03\"\x8e\x03\n" +
 	"\x0fTransferRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1f\n" +
 	"\vtransfer_id\x18\x02 \x01(\tR\n" +
@@ -4639,15 +4844,18 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\vaccept_loss\x18\n" +
 	" \x01(\bR\n" +
 	"acceptLoss\x12\x1c\n" +
-	"\tconfirmed\x18\v \x01(\bR\tconfirmedB\b\n" +
-	"\x06_epoch\"\x9e\x05\n" +
+	"\tconfirmed\x18\v \x01(\bR\tconfirmed\x12\x1f\n" +
+	"\vleave_hosts\x18\f \x03(\tR\n" +
+	"leaveHostsB\b\n" +
+	"\x06_epoch\"\xc8\x05\n" +
 	"\rTransferEvent\x12B\n" +
 	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\x12B\n" +
 	"\x05phase\x18\x02 \x01(\x0e2,.tenure.client.tenure.v1.TransferEvent.PhaseR\x05phase\x12E\n" +
 	"\x06reason\x18\x03 \x01(\x0e2-.tenure.client.tenure.v1.TransferEvent.ReasonR\x06reason\x12\x14\n" +
 	"\x05epoch\x18\x04 \x01(\x03R\x05epoch\x12\x14\n" +
 	"\x05token\x18\x05 \x01(\x03R\x05token\x12=\n" +
-	"\bhandover\x18\x06 \x01(\v2!.tenure.client.tenure.v1.HandoverR\bhandover\"i\n" +
+	"\bhandover\x18\x06 \x01(\v2!.tenure.client.tenure.v1.HandoverR\bhandover\x12\x16\n" +
+	"\x06detail\x18\a \x01(\tR\x06detail\"i\n" +
 	"\x05Phase\x12\x0f\n" +
 	"\vUNSPECIFIED\x10\x00\x12\r\n" +
 	"\tREQUESTED\x10\x01\x12\n" +
@@ -4657,7 +4865,7 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\n" +
 	"\x06FORCED\x10\x04\x12\v\n" +
 	"\aABORTED\x10\x05\x12\f\n" +
-	"\bPROGRESS\x10\x06\"\xe7\x01\n" +
+	"\bPROGRESS\x10\x06\"\xf9\x01\n" +
 	"\x06Reason\x12\b\n" +
 	"\x04NONE\x10\x00\x12\f\n" +
 	"\bDEADLINE\x10\x01\x12\x0f\n" +
@@ -4673,7 +4881,8 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\x0eTARGET_UNHEARD\x10\n" +
 	"\x12\x16\n" +
 	"\x12WOULD_BE_PREEMPTED\x10\v\x12\x17\n" +
-	"\x13QUORUM_NEEDS_LEADER\x10\f\"\xef\x01\n" +
+	"\x13QUORUM_NEEDS_LEADER\x10\f\x12\x10\n" +
+	"\fNO_SUCCESSOR\x10\r\"\xef\x01\n" +
 	"\rEndedTransfer\x12B\n" +
 	"\x05phase\x18\x01 \x01(\x0e2,.tenure.client.tenure.v1.TransferEvent.PhaseR\x05phase\x12E\n" +
 	"\x06reason\x18\x02 \x01(\x0e2-.tenure.client.tenure.v1.TransferEvent.ReasonR\x06reason\x12\x14\n" +
@@ -4799,22 +5008,32 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"v\n" +
 	"\x16DeleteElectionResponse\x12B\n" +
 	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\x12\x18\n" +
-	"\adeleted\x18\x02 \x01(\bR\adeleted\"Z\n" +
+	"\adeleted\x18\x02 \x01(\bR\adeleted\"\x83\x01\n" +
 	"\x14ListElectionsRequest\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x14\n" +
 	"\x05after\x18\x02 \x01(\tR\x05after\x12\x14\n" +
-	"\x05limit\x18\x03 \x01(\x03R\x05limit\"\xda\x02\n" +
+	"\x05limit\x18\x03 \x01(\x03R\x05limit\x12'\n" +
+	"\x0fwith_placements\x18\x04 \x01(\bR\x0ewithPlacements\"\x8d\x04\n" +
 	"\x15ListElectionsResponse\x12B\n" +
 	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\x12U\n" +
 	"\telections\x18\x02 \x03(\v27.tenure.client.tenure.v1.ListElectionsResponse.ElectionR\telections\x12\x12\n" +
-	"\x04more\x18\x03 \x01(\bR\x04more\x1a\x91\x01\n" +
+	"\x04more\x18\x03 \x01(\bR\x04more\x1aW\n" +
+	"\tPlacement\x12\x14\n" +
+	"\x05hosts\x18\x01 \x03(\tR\x05hosts\x12\x14\n" +
+	"\x05leads\x18\x02 \x01(\bR\x05leads\x12\x1e\n" +
+	"\n" +
+	"ineligible\x18\x03 \x01(\bR\n" +
+	"ineligible\x1a\xeb\x01\n" +
 	"\bElection\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06vacant\x18\x02 \x01(\bR\x06vacant\x129\n" +
 	"\x04term\x18\x03 \x01(\v2%.tenure.client.tenure.v1.ElectionTermR\x04term\x12\x1e\n" +
 	"\n" +
 	"candidates\x18\x04 \x01(\x03R\n" +
-	"candidatesb\x06proto3"
+	"candidates\x12X\n" +
+	"\n" +
+	"placements\x18\x05 \x03(\v28.tenure.client.tenure.v1.ListElectionsResponse.PlacementR\n" +
+	"placementsb\x06proto3"
 
 var (
 	file_tenure_v1_election_proto_rawDescOnce sync.Once
@@ -4829,71 +5048,72 @@ func file_tenure_v1_election_proto_rawDescGZIP() []byte {
 }
 
 var file_tenure_v1_election_proto_enumTypes = make([]protoimpl.EnumInfo, 12)
-var file_tenure_v1_election_proto_msgTypes = make([]protoimpl.MessageInfo, 49)
+var file_tenure_v1_election_proto_msgTypes = make([]protoimpl.MessageInfo, 50)
 var file_tenure_v1_election_proto_goTypes = []any{
-	(ElectionTerm_End)(0),                  // 0: tenure.client.tenure.v1.ElectionTerm.End
-	(CampaignEvent_Ended_Reason)(0),        // 1: tenure.client.tenure.v1.CampaignEvent.Ended.Reason
-	(StandResponse_Outcome)(0),             // 2: tenure.client.tenure.v1.StandResponse.Outcome
-	(UpdateCandidateResponse_Outcome)(0),   // 3: tenure.client.tenure.v1.UpdateCandidateResponse.Outcome
-	(ElectionProclaimResponse_Outcome)(0),  // 4: tenure.client.tenure.v1.ElectionProclaimResponse.Outcome
-	(ElectionResignResponse_Outcome)(0),    // 5: tenure.client.tenure.v1.ElectionResignResponse.Outcome
-	(WithdrawResponse_Outcome)(0),          // 6: tenure.client.tenure.v1.WithdrawResponse.Outcome
-	(TransferEvent_Phase)(0),               // 7: tenure.client.tenure.v1.TransferEvent.Phase
-	(TransferEvent_Reason)(0),              // 8: tenure.client.tenure.v1.TransferEvent.Reason
-	(ElectionLeaderResponse_Pause)(0),      // 9: tenure.client.tenure.v1.ElectionLeaderResponse.Pause
-	(DeposeResponse_Outcome)(0),            // 10: tenure.client.tenure.v1.DeposeResponse.Outcome
-	(ElectionPolicy_Preemption)(0),         // 11: tenure.client.tenure.v1.ElectionPolicy.Preemption
-	(*Candidate)(nil),                      // 12: tenure.client.tenure.v1.Candidate
-	(*RankReport)(nil),                     // 13: tenure.client.tenure.v1.RankReport
-	(*ElectionTerm)(nil),                   // 14: tenure.client.tenure.v1.ElectionTerm
-	(*FinalRank)(nil),                      // 15: tenure.client.tenure.v1.FinalRank
-	(*Handover)(nil),                       // 16: tenure.client.tenure.v1.Handover
-	(*CampaignRequest)(nil),                // 17: tenure.client.tenure.v1.CampaignRequest
-	(*CampaignEvent)(nil),                  // 18: tenure.client.tenure.v1.CampaignEvent
-	(*StandResponse)(nil),                  // 19: tenure.client.tenure.v1.StandResponse
-	(*UpdateCandidateRequest)(nil),         // 20: tenure.client.tenure.v1.UpdateCandidateRequest
-	(*UpdateCandidateResponse)(nil),        // 21: tenure.client.tenure.v1.UpdateCandidateResponse
-	(*ElectionProclaimRequest)(nil),        // 22: tenure.client.tenure.v1.ElectionProclaimRequest
-	(*ElectionProclaimResponse)(nil),       // 23: tenure.client.tenure.v1.ElectionProclaimResponse
-	(*ElectionResignRequest)(nil),          // 24: tenure.client.tenure.v1.ElectionResignRequest
-	(*ElectionResignResponse)(nil),         // 25: tenure.client.tenure.v1.ElectionResignResponse
-	(*WithdrawRequest)(nil),                // 26: tenure.client.tenure.v1.WithdrawRequest
-	(*WithdrawResponse)(nil),               // 27: tenure.client.tenure.v1.WithdrawResponse
-	(*TransferRequest)(nil),                // 28: tenure.client.tenure.v1.TransferRequest
-	(*TransferEvent)(nil),                  // 29: tenure.client.tenure.v1.TransferEvent
-	(*EndedTransfer)(nil),                  // 30: tenure.client.tenure.v1.EndedTransfer
-	(*ElectionLeaderRequest)(nil),          // 31: tenure.client.tenure.v1.ElectionLeaderRequest
-	(*ElectionLeaderResponse)(nil),         // 32: tenure.client.tenure.v1.ElectionLeaderResponse
-	(*ElectionObserveRequest)(nil),         // 33: tenure.client.tenure.v1.ElectionObserveRequest
-	(*ElectionEvent)(nil),                  // 34: tenure.client.tenure.v1.ElectionEvent
-	(*ElectionHistoryRequest)(nil),         // 35: tenure.client.tenure.v1.ElectionHistoryRequest
-	(*ElectionHistoryResponse)(nil),        // 36: tenure.client.tenure.v1.ElectionHistoryResponse
-	(*DeposeRequest)(nil),                  // 37: tenure.client.tenure.v1.DeposeRequest
-	(*DeposeResponse)(nil),                 // 38: tenure.client.tenure.v1.DeposeResponse
-	(*ElectionPolicy)(nil),                 // 39: tenure.client.tenure.v1.ElectionPolicy
-	(*ElectionPolicyRequest)(nil),          // 40: tenure.client.tenure.v1.ElectionPolicyRequest
-	(*ElectionPolicyResponse)(nil),         // 41: tenure.client.tenure.v1.ElectionPolicyResponse
-	(*DeleteElectionRequest)(nil),          // 42: tenure.client.tenure.v1.DeleteElectionRequest
-	(*DeleteElectionResponse)(nil),         // 43: tenure.client.tenure.v1.DeleteElectionResponse
-	(*ListElectionsRequest)(nil),           // 44: tenure.client.tenure.v1.ListElectionsRequest
-	(*ListElectionsResponse)(nil),          // 45: tenure.client.tenure.v1.ListElectionsResponse
-	nil,                                    // 46: tenure.client.tenure.v1.Candidate.LabelsEntry
-	nil,                                    // 47: tenure.client.tenure.v1.CampaignRequest.LabelsEntry
-	(*CampaignEvent_Waiting)(nil),          // 48: tenure.client.tenure.v1.CampaignEvent.Waiting
-	(*CampaignEvent_Elected)(nil),          // 49: tenure.client.tenure.v1.CampaignEvent.Elected
-	(*CampaignEvent_HandoverEnded)(nil),    // 50: tenure.client.tenure.v1.CampaignEvent.HandoverEnded
-	(*CampaignEvent_Ended)(nil),            // 51: tenure.client.tenure.v1.CampaignEvent.Ended
-	(*CampaignEvent_Progress)(nil),         // 52: tenure.client.tenure.v1.CampaignEvent.Progress
-	nil,                                    // 53: tenure.client.tenure.v1.UpdateCandidateRequest.LabelsEntry
-	(*ElectionEvent_Gap)(nil),              // 54: tenure.client.tenure.v1.ElectionEvent.Gap
-	(*ElectionEvent_Proclaimed)(nil),       // 55: tenure.client.tenure.v1.ElectionEvent.Proclaimed
-	(*ElectionEvent_Vacant)(nil),           // 56: tenure.client.tenure.v1.ElectionEvent.Vacant
-	(*ElectionEvent_Progress)(nil),         // 57: tenure.client.tenure.v1.ElectionEvent.Progress
-	nil,                                    // 58: tenure.client.tenure.v1.ElectionPolicy.RequiredLabelsEntry
-	(*ElectionPolicy_Replicas)(nil),        // 59: tenure.client.tenure.v1.ElectionPolicy.Replicas
-	(*ListElectionsResponse_Election)(nil), // 60: tenure.client.tenure.v1.ListElectionsResponse.Election
-	(*etcd.ResponseHeader)(nil),            // 61: tenure.client.etcdserverpb.ResponseHeader
-	(*Guard)(nil),                          // 62: tenure.client.tenure.v1.Guard
+	(ElectionTerm_End)(0),                   // 0: tenure.client.tenure.v1.ElectionTerm.End
+	(CampaignEvent_Ended_Reason)(0),         // 1: tenure.client.tenure.v1.CampaignEvent.Ended.Reason
+	(StandResponse_Outcome)(0),              // 2: tenure.client.tenure.v1.StandResponse.Outcome
+	(UpdateCandidateResponse_Outcome)(0),    // 3: tenure.client.tenure.v1.UpdateCandidateResponse.Outcome
+	(ElectionProclaimResponse_Outcome)(0),   // 4: tenure.client.tenure.v1.ElectionProclaimResponse.Outcome
+	(ElectionResignResponse_Outcome)(0),     // 5: tenure.client.tenure.v1.ElectionResignResponse.Outcome
+	(WithdrawResponse_Outcome)(0),           // 6: tenure.client.tenure.v1.WithdrawResponse.Outcome
+	(TransferEvent_Phase)(0),                // 7: tenure.client.tenure.v1.TransferEvent.Phase
+	(TransferEvent_Reason)(0),               // 8: tenure.client.tenure.v1.TransferEvent.Reason
+	(ElectionLeaderResponse_Pause)(0),       // 9: tenure.client.tenure.v1.ElectionLeaderResponse.Pause
+	(DeposeResponse_Outcome)(0),             // 10: tenure.client.tenure.v1.DeposeResponse.Outcome
+	(ElectionPolicy_Preemption)(0),          // 11: tenure.client.tenure.v1.ElectionPolicy.Preemption
+	(*Candidate)(nil),                       // 12: tenure.client.tenure.v1.Candidate
+	(*RankReport)(nil),                      // 13: tenure.client.tenure.v1.RankReport
+	(*ElectionTerm)(nil),                    // 14: tenure.client.tenure.v1.ElectionTerm
+	(*FinalRank)(nil),                       // 15: tenure.client.tenure.v1.FinalRank
+	(*Handover)(nil),                        // 16: tenure.client.tenure.v1.Handover
+	(*CampaignRequest)(nil),                 // 17: tenure.client.tenure.v1.CampaignRequest
+	(*CampaignEvent)(nil),                   // 18: tenure.client.tenure.v1.CampaignEvent
+	(*StandResponse)(nil),                   // 19: tenure.client.tenure.v1.StandResponse
+	(*UpdateCandidateRequest)(nil),          // 20: tenure.client.tenure.v1.UpdateCandidateRequest
+	(*UpdateCandidateResponse)(nil),         // 21: tenure.client.tenure.v1.UpdateCandidateResponse
+	(*ElectionProclaimRequest)(nil),         // 22: tenure.client.tenure.v1.ElectionProclaimRequest
+	(*ElectionProclaimResponse)(nil),        // 23: tenure.client.tenure.v1.ElectionProclaimResponse
+	(*ElectionResignRequest)(nil),           // 24: tenure.client.tenure.v1.ElectionResignRequest
+	(*ElectionResignResponse)(nil),          // 25: tenure.client.tenure.v1.ElectionResignResponse
+	(*WithdrawRequest)(nil),                 // 26: tenure.client.tenure.v1.WithdrawRequest
+	(*WithdrawResponse)(nil),                // 27: tenure.client.tenure.v1.WithdrawResponse
+	(*TransferRequest)(nil),                 // 28: tenure.client.tenure.v1.TransferRequest
+	(*TransferEvent)(nil),                   // 29: tenure.client.tenure.v1.TransferEvent
+	(*EndedTransfer)(nil),                   // 30: tenure.client.tenure.v1.EndedTransfer
+	(*ElectionLeaderRequest)(nil),           // 31: tenure.client.tenure.v1.ElectionLeaderRequest
+	(*ElectionLeaderResponse)(nil),          // 32: tenure.client.tenure.v1.ElectionLeaderResponse
+	(*ElectionObserveRequest)(nil),          // 33: tenure.client.tenure.v1.ElectionObserveRequest
+	(*ElectionEvent)(nil),                   // 34: tenure.client.tenure.v1.ElectionEvent
+	(*ElectionHistoryRequest)(nil),          // 35: tenure.client.tenure.v1.ElectionHistoryRequest
+	(*ElectionHistoryResponse)(nil),         // 36: tenure.client.tenure.v1.ElectionHistoryResponse
+	(*DeposeRequest)(nil),                   // 37: tenure.client.tenure.v1.DeposeRequest
+	(*DeposeResponse)(nil),                  // 38: tenure.client.tenure.v1.DeposeResponse
+	(*ElectionPolicy)(nil),                  // 39: tenure.client.tenure.v1.ElectionPolicy
+	(*ElectionPolicyRequest)(nil),           // 40: tenure.client.tenure.v1.ElectionPolicyRequest
+	(*ElectionPolicyResponse)(nil),          // 41: tenure.client.tenure.v1.ElectionPolicyResponse
+	(*DeleteElectionRequest)(nil),           // 42: tenure.client.tenure.v1.DeleteElectionRequest
+	(*DeleteElectionResponse)(nil),          // 43: tenure.client.tenure.v1.DeleteElectionResponse
+	(*ListElectionsRequest)(nil),            // 44: tenure.client.tenure.v1.ListElectionsRequest
+	(*ListElectionsResponse)(nil),           // 45: tenure.client.tenure.v1.ListElectionsResponse
+	nil,                                     // 46: tenure.client.tenure.v1.Candidate.LabelsEntry
+	nil,                                     // 47: tenure.client.tenure.v1.CampaignRequest.LabelsEntry
+	(*CampaignEvent_Waiting)(nil),           // 48: tenure.client.tenure.v1.CampaignEvent.Waiting
+	(*CampaignEvent_Elected)(nil),           // 49: tenure.client.tenure.v1.CampaignEvent.Elected
+	(*CampaignEvent_HandoverEnded)(nil),     // 50: tenure.client.tenure.v1.CampaignEvent.HandoverEnded
+	(*CampaignEvent_Ended)(nil),             // 51: tenure.client.tenure.v1.CampaignEvent.Ended
+	(*CampaignEvent_Progress)(nil),          // 52: tenure.client.tenure.v1.CampaignEvent.Progress
+	nil,                                     // 53: tenure.client.tenure.v1.UpdateCandidateRequest.LabelsEntry
+	(*ElectionEvent_Gap)(nil),               // 54: tenure.client.tenure.v1.ElectionEvent.Gap
+	(*ElectionEvent_Proclaimed)(nil),        // 55: tenure.client.tenure.v1.ElectionEvent.Proclaimed
+	(*ElectionEvent_Vacant)(nil),            // 56: tenure.client.tenure.v1.ElectionEvent.Vacant
+	(*ElectionEvent_Progress)(nil),          // 57: tenure.client.tenure.v1.ElectionEvent.Progress
+	nil,                                     // 58: tenure.client.tenure.v1.ElectionPolicy.RequiredLabelsEntry
+	(*ElectionPolicy_Replicas)(nil),         // 59: tenure.client.tenure.v1.ElectionPolicy.Replicas
+	(*ListElectionsResponse_Placement)(nil), // 60: tenure.client.tenure.v1.ListElectionsResponse.Placement
+	(*ListElectionsResponse_Election)(nil),  // 61: tenure.client.tenure.v1.ListElectionsResponse.Election
+	(*etcd.ResponseHeader)(nil),             // 62: tenure.client.etcdserverpb.ResponseHeader
+	(*Guard)(nil),                           // 63: tenure.client.tenure.v1.Guard
 }
 var file_tenure_v1_election_proto_depIdxs = []int32{
 	46, // 0: tenure.client.tenure.v1.Candidate.labels:type_name -> tenure.client.tenure.v1.Candidate.LabelsEntry
@@ -4902,73 +5122,74 @@ var file_tenure_v1_election_proto_depIdxs = []int32{
 	0,  // 3: tenure.client.tenure.v1.ElectionTerm.end:type_name -> tenure.client.tenure.v1.ElectionTerm.End
 	15, // 4: tenure.client.tenure.v1.ElectionTerm.final_ranks:type_name -> tenure.client.tenure.v1.FinalRank
 	47, // 5: tenure.client.tenure.v1.CampaignRequest.labels:type_name -> tenure.client.tenure.v1.CampaignRequest.LabelsEntry
-	61, // 6: tenure.client.tenure.v1.CampaignEvent.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	62, // 6: tenure.client.tenure.v1.CampaignEvent.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	48, // 7: tenure.client.tenure.v1.CampaignEvent.waiting:type_name -> tenure.client.tenure.v1.CampaignEvent.Waiting
 	49, // 8: tenure.client.tenure.v1.CampaignEvent.elected:type_name -> tenure.client.tenure.v1.CampaignEvent.Elected
 	16, // 9: tenure.client.tenure.v1.CampaignEvent.handover_requested:type_name -> tenure.client.tenure.v1.Handover
 	50, // 10: tenure.client.tenure.v1.CampaignEvent.handover_ended:type_name -> tenure.client.tenure.v1.CampaignEvent.HandoverEnded
 	51, // 11: tenure.client.tenure.v1.CampaignEvent.ended:type_name -> tenure.client.tenure.v1.CampaignEvent.Ended
 	52, // 12: tenure.client.tenure.v1.CampaignEvent.progress:type_name -> tenure.client.tenure.v1.CampaignEvent.Progress
-	61, // 13: tenure.client.tenure.v1.StandResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	62, // 13: tenure.client.tenure.v1.StandResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	2,  // 14: tenure.client.tenure.v1.StandResponse.outcome:type_name -> tenure.client.tenure.v1.StandResponse.Outcome
 	14, // 15: tenure.client.tenure.v1.StandResponse.term:type_name -> tenure.client.tenure.v1.ElectionTerm
-	62, // 16: tenure.client.tenure.v1.StandResponse.guard:type_name -> tenure.client.tenure.v1.Guard
+	63, // 16: tenure.client.tenure.v1.StandResponse.guard:type_name -> tenure.client.tenure.v1.Guard
 	16, // 17: tenure.client.tenure.v1.StandResponse.handover:type_name -> tenure.client.tenure.v1.Handover
 	53, // 18: tenure.client.tenure.v1.UpdateCandidateRequest.labels:type_name -> tenure.client.tenure.v1.UpdateCandidateRequest.LabelsEntry
-	61, // 19: tenure.client.tenure.v1.UpdateCandidateResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	62, // 19: tenure.client.tenure.v1.UpdateCandidateResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	3,  // 20: tenure.client.tenure.v1.UpdateCandidateResponse.outcome:type_name -> tenure.client.tenure.v1.UpdateCandidateResponse.Outcome
-	61, // 21: tenure.client.tenure.v1.ElectionProclaimResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	62, // 21: tenure.client.tenure.v1.ElectionProclaimResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	4,  // 22: tenure.client.tenure.v1.ElectionProclaimResponse.outcome:type_name -> tenure.client.tenure.v1.ElectionProclaimResponse.Outcome
-	61, // 23: tenure.client.tenure.v1.ElectionResignResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	62, // 23: tenure.client.tenure.v1.ElectionResignResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	5,  // 24: tenure.client.tenure.v1.ElectionResignResponse.outcome:type_name -> tenure.client.tenure.v1.ElectionResignResponse.Outcome
 	14, // 25: tenure.client.tenure.v1.ElectionResignResponse.next:type_name -> tenure.client.tenure.v1.ElectionTerm
-	61, // 26: tenure.client.tenure.v1.WithdrawResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	62, // 26: tenure.client.tenure.v1.WithdrawResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	6,  // 27: tenure.client.tenure.v1.WithdrawResponse.outcome:type_name -> tenure.client.tenure.v1.WithdrawResponse.Outcome
-	61, // 28: tenure.client.tenure.v1.TransferEvent.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	62, // 28: tenure.client.tenure.v1.TransferEvent.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	7,  // 29: tenure.client.tenure.v1.TransferEvent.phase:type_name -> tenure.client.tenure.v1.TransferEvent.Phase
 	8,  // 30: tenure.client.tenure.v1.TransferEvent.reason:type_name -> tenure.client.tenure.v1.TransferEvent.Reason
 	16, // 31: tenure.client.tenure.v1.TransferEvent.handover:type_name -> tenure.client.tenure.v1.Handover
 	7,  // 32: tenure.client.tenure.v1.EndedTransfer.phase:type_name -> tenure.client.tenure.v1.TransferEvent.Phase
 	8,  // 33: tenure.client.tenure.v1.EndedTransfer.reason:type_name -> tenure.client.tenure.v1.TransferEvent.Reason
 	16, // 34: tenure.client.tenure.v1.EndedTransfer.handover:type_name -> tenure.client.tenure.v1.Handover
-	61, // 35: tenure.client.tenure.v1.ElectionLeaderResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	62, // 35: tenure.client.tenure.v1.ElectionLeaderResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	14, // 36: tenure.client.tenure.v1.ElectionLeaderResponse.term:type_name -> tenure.client.tenure.v1.ElectionTerm
-	62, // 37: tenure.client.tenure.v1.ElectionLeaderResponse.guard:type_name -> tenure.client.tenure.v1.Guard
+	63, // 37: tenure.client.tenure.v1.ElectionLeaderResponse.guard:type_name -> tenure.client.tenure.v1.Guard
 	9,  // 38: tenure.client.tenure.v1.ElectionLeaderResponse.pause:type_name -> tenure.client.tenure.v1.ElectionLeaderResponse.Pause
 	12, // 39: tenure.client.tenure.v1.ElectionLeaderResponse.candidates:type_name -> tenure.client.tenure.v1.Candidate
 	16, // 40: tenure.client.tenure.v1.ElectionLeaderResponse.handover:type_name -> tenure.client.tenure.v1.Handover
 	39, // 41: tenure.client.tenure.v1.ElectionLeaderResponse.policy:type_name -> tenure.client.tenure.v1.ElectionPolicy
-	61, // 42: tenure.client.tenure.v1.ElectionEvent.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	62, // 42: tenure.client.tenure.v1.ElectionEvent.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	14, // 43: tenure.client.tenure.v1.ElectionEvent.started:type_name -> tenure.client.tenure.v1.ElectionTerm
 	14, // 44: tenure.client.tenure.v1.ElectionEvent.ended:type_name -> tenure.client.tenure.v1.ElectionTerm
 	55, // 45: tenure.client.tenure.v1.ElectionEvent.proclaimed:type_name -> tenure.client.tenure.v1.ElectionEvent.Proclaimed
 	56, // 46: tenure.client.tenure.v1.ElectionEvent.vacant:type_name -> tenure.client.tenure.v1.ElectionEvent.Vacant
 	54, // 47: tenure.client.tenure.v1.ElectionEvent.gap:type_name -> tenure.client.tenure.v1.ElectionEvent.Gap
 	57, // 48: tenure.client.tenure.v1.ElectionEvent.progress:type_name -> tenure.client.tenure.v1.ElectionEvent.Progress
-	61, // 49: tenure.client.tenure.v1.ElectionHistoryResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	62, // 49: tenure.client.tenure.v1.ElectionHistoryResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	14, // 50: tenure.client.tenure.v1.ElectionHistoryResponse.terms:type_name -> tenure.client.tenure.v1.ElectionTerm
-	61, // 51: tenure.client.tenure.v1.DeposeResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	62, // 51: tenure.client.tenure.v1.DeposeResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	10, // 52: tenure.client.tenure.v1.DeposeResponse.outcome:type_name -> tenure.client.tenure.v1.DeposeResponse.Outcome
 	14, // 53: tenure.client.tenure.v1.DeposeResponse.next:type_name -> tenure.client.tenure.v1.ElectionTerm
 	11, // 54: tenure.client.tenure.v1.ElectionPolicy.preemption:type_name -> tenure.client.tenure.v1.ElectionPolicy.Preemption
 	58, // 55: tenure.client.tenure.v1.ElectionPolicy.required_labels:type_name -> tenure.client.tenure.v1.ElectionPolicy.RequiredLabelsEntry
 	59, // 56: tenure.client.tenure.v1.ElectionPolicy.replicas:type_name -> tenure.client.tenure.v1.ElectionPolicy.Replicas
 	39, // 57: tenure.client.tenure.v1.ElectionPolicyRequest.set:type_name -> tenure.client.tenure.v1.ElectionPolicy
-	61, // 58: tenure.client.tenure.v1.ElectionPolicyResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	62, // 58: tenure.client.tenure.v1.ElectionPolicyResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	39, // 59: tenure.client.tenure.v1.ElectionPolicyResponse.policy:type_name -> tenure.client.tenure.v1.ElectionPolicy
-	61, // 60: tenure.client.tenure.v1.DeleteElectionResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	61, // 61: tenure.client.tenure.v1.ListElectionsResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	60, // 62: tenure.client.tenure.v1.ListElectionsResponse.elections:type_name -> tenure.client.tenure.v1.ListElectionsResponse.Election
+	62, // 60: tenure.client.tenure.v1.DeleteElectionResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	62, // 61: tenure.client.tenure.v1.ListElectionsResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	61, // 62: tenure.client.tenure.v1.ListElectionsResponse.elections:type_name -> tenure.client.tenure.v1.ListElectionsResponse.Election
 	14, // 63: tenure.client.tenure.v1.CampaignEvent.Waiting.term:type_name -> tenure.client.tenure.v1.ElectionTerm
-	62, // 64: tenure.client.tenure.v1.CampaignEvent.Elected.guard:type_name -> tenure.client.tenure.v1.Guard
+	63, // 64: tenure.client.tenure.v1.CampaignEvent.Elected.guard:type_name -> tenure.client.tenure.v1.Guard
 	1,  // 65: tenure.client.tenure.v1.CampaignEvent.Ended.reason:type_name -> tenure.client.tenure.v1.CampaignEvent.Ended.Reason
 	0,  // 66: tenure.client.tenure.v1.CampaignEvent.Ended.end:type_name -> tenure.client.tenure.v1.ElectionTerm.End
 	14, // 67: tenure.client.tenure.v1.ListElectionsResponse.Election.term:type_name -> tenure.client.tenure.v1.ElectionTerm
-	68, // [68:68] is the sub-list for method output_type
-	68, // [68:68] is the sub-list for method input_type
-	68, // [68:68] is the sub-list for extension type_name
-	68, // [68:68] is the sub-list for extension extendee
-	0,  // [0:68] is the sub-list for field type_name
+	60, // 68: tenure.client.tenure.v1.ListElectionsResponse.Election.placements:type_name -> tenure.client.tenure.v1.ListElectionsResponse.Placement
+	69, // [69:69] is the sub-list for method output_type
+	69, // [69:69] is the sub-list for method input_type
+	69, // [69:69] is the sub-list for extension type_name
+	69, // [69:69] is the sub-list for extension extendee
+	0,  // [0:69] is the sub-list for field type_name
 }
 
 func init() { file_tenure_v1_election_proto_init() }
@@ -5002,7 +5223,7 @@ func file_tenure_v1_election_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tenure_v1_election_proto_rawDesc), len(file_tenure_v1_election_proto_rawDesc)),
 			NumEnums:      12,
-			NumMessages:   49,
+			NumMessages:   50,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

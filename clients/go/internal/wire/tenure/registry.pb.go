@@ -1739,7 +1739,10 @@ type HostDrain struct {
 	Service string `protobuf:"bytes,2,opt,name=service,proto3" json:"service,omitempty"`
 	Reason  string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
 	// Start, as Unix milliseconds of a member's clock. For display only.
-	SinceUnixMs   int64 `protobuf:"varint,4,opt,name=since_unix_ms,json=sinceUnixMs,proto3" json:"since_unix_ms,omitempty"`
+	SinceUnixMs int64 `protobuf:"varint,4,opt,name=since_unix_ms,json=sinceUnixMs,proto3" json:"since_unix_ms,omitempty"`
+	// As in SetHostDrainRequest.
+	Elections     bool     `protobuf:"varint,5,opt,name=elections,proto3" json:"elections,omitempty"`
+	Aliases       []string `protobuf:"bytes,6,rep,name=aliases,proto3" json:"aliases,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1802,6 +1805,20 @@ func (x *HostDrain) GetSinceUnixMs() int64 {
 	return 0
 }
 
+func (x *HostDrain) GetElections() bool {
+	if x != nil {
+		return x.Elections
+	}
+	return false
+}
+
+func (x *HostDrain) GetAliases() []string {
+	if x != nil {
+		return x.Aliases
+	}
+	return nil
+}
+
 // At most 2,000 drains can be kept for all services, and 2,000 for single services together.
 type SetHostDrainRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1813,7 +1830,12 @@ type SetHostDrainRequest struct {
 	// At most 1,024 bytes.
 	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
 	// Delete the drain with this host and service.
-	Undrain       bool `protobuf:"varint,4,opt,name=undrain,proto3" json:"undrain,omitempty"`
+	Undrain bool `protobuf:"varint,4,opt,name=undrain,proto3" json:"undrain,omitempty"`
+	// For all services only: the host's candidates never preempt, and lose to the others, unless they have
+	// a greater final rank. Needs the permission to write all elections, and acts from feature level 11.
+	Elections bool `protobuf:"varint,5,opt,name=elections,proto3" json:"elections,omitempty"`
+	// With `elections`: up to 63 addresses of the host, by which candidates match too.
+	Aliases       []string `protobuf:"bytes,6,rep,name=aliases,proto3" json:"aliases,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1874,6 +1896,20 @@ func (x *SetHostDrainRequest) GetUndrain() bool {
 		return x.Undrain
 	}
 	return false
+}
+
+func (x *SetHostDrainRequest) GetElections() bool {
+	if x != nil {
+		return x.Elections
+	}
+	return false
+}
+
+func (x *SetHostDrainRequest) GetAliases() []string {
+	if x != nil {
+		return x.Aliases
+	}
+	return nil
 }
 
 type SetHostDrainResponse struct {
@@ -4804,17 +4840,21 @@ const file_tenure_v1_registry_proto_rawDesc = "" +
 	"\x03SET\x10\x01\x12\x12\n" +
 	"\x0eNOT_REGISTERED\x10\x02\x12\x11\n" +
 	"\rMIN_AVAILABLE\x10\x03\x12\v\n" +
-	"\aCHANGED\x10\x04\"u\n" +
+	"\aCHANGED\x10\x04\"\xad\x01\n" +
 	"\tHostDrain\x12\x12\n" +
 	"\x04host\x18\x01 \x01(\tR\x04host\x12\x18\n" +
 	"\aservice\x18\x02 \x01(\tR\aservice\x12\x16\n" +
 	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\"\n" +
-	"\rsince_unix_ms\x18\x04 \x01(\x03R\vsinceUnixMs\"u\n" +
+	"\rsince_unix_ms\x18\x04 \x01(\x03R\vsinceUnixMs\x12\x1c\n" +
+	"\telections\x18\x05 \x01(\bR\telections\x12\x18\n" +
+	"\aaliases\x18\x06 \x03(\tR\aaliases\"\xad\x01\n" +
 	"\x13SetHostDrainRequest\x12\x12\n" +
 	"\x04host\x18\x01 \x01(\tR\x04host\x12\x18\n" +
 	"\aservice\x18\x02 \x01(\tR\aservice\x12\x16\n" +
 	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x18\n" +
-	"\aundrain\x18\x04 \x01(\bR\aundrain\"Z\n" +
+	"\aundrain\x18\x04 \x01(\bR\aundrain\x12\x1c\n" +
+	"\telections\x18\x05 \x01(\bR\telections\x12\x18\n" +
+	"\aaliases\x18\x06 \x03(\tR\aaliases\"Z\n" +
 	"\x14SetHostDrainResponse\x12B\n" +
 	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\"1\n" +
 	"\x15ListHostDrainsRequest\x12\x18\n" +

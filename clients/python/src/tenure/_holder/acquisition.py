@@ -74,6 +74,9 @@ class Acquisition(abc.ABC):
         #: A term's work has raised an exception after a loss or a request to stop.
         self.was_stopped = False
 
+        #: Receives the number of a question to a waiting candidate, if that needs a new rank.
+        self.on_question: Callable[[int], None] | None = None
+
         #: The grant may no longer be relied on.
         self.loss = Latch()
         #: Tells the application to stop. Unless it follows a loss, the grant stays valid.
@@ -184,6 +187,9 @@ class Acquisition(abc.ABC):
             return
 
         entry = self.session.report.get(self.id, {})
+        if question := entry.get("question"):
+            self._answer(question, is_waiting=entry.get("state") == "WAITING")
+
         if not self.token:
             is_informed = entry or self.session.report_revision >= self._answered_at
             if is_informed and entry.get("state") != "WAITING":
@@ -194,6 +200,20 @@ class Acquisition(abc.ABC):
             self._announce(entry["handover"], "to_candidate_id")
         else:
             self._announce(entry.get("release_requested"), "reason")
+
+    def _answer(self, question: Message, is_waiting: bool) -> None:
+        """Show a transfer that this candidate is alive. The next report repeats an unanswered question."""
+
+        async def send() -> None:
+            try:
+                await self.call("/v1/elections/update-candidate", question)
+            except Error as error:
+                log.info("cannot answer the question of a transfer in %s: %s", self.subject, error)
+
+        if is_waiting and self.on_question is not None:
+            self.on_question(int(question["question"]))
+        elif not self.stopped.reason and not self.cluster.is_closed:
+            self.cluster.spawn(send())
 
     def apply_revocation(self, revocation: Message) -> None:
         """Mark the grant as lost. Safe to call from any thread."""

@@ -387,6 +387,7 @@ class _Campaign(Acquisition):
             "rank": candidate.rank,
             "labels": with_identity(candidate.labels),
             "value": candidate.value,
+            "answers_questions": True,
         }
         self._live_rank = live_rank
         #: Set once the server has confirmed the candidacy.

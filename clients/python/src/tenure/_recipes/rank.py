@@ -17,10 +17,12 @@ from .._holder.acquisition import Acquisition
 from .._latch import Interrupted, Latch, wait_any
 from .._warnings import warn
 from .._worker import Worker
-from ..errors import Error
+from ..errors import Decline, Error
 
 RankFunction = Callable[[], int | Awaitable[int | None] | None]
 FinalRankFunction = Callable[[int], int | Awaitable[int | None] | None]
+#: A rank, or the reason of an ineligible candidate, which may be empty.
+Reading = int | str
 
 #: Seconds that the function for a final rank may take.
 FINAL_READING_MAX = 60.0
@@ -38,9 +40,11 @@ def interval_of(ttl: float) -> float:
     return ttl / 3
 
 
-def fields_of(reading: int | None) -> Message:
+def fields_of(reading: Reading) -> Message:
     """Return the fields of a request for a reading. An ineligible one leaves the rank as it is."""
-    return {"ineligible": True} if reading is None else {"ineligible": False, "rank": reading}
+    if isinstance(reading, str):
+        return {"ineligible": True, "decline_reason": reading}
+    return {"ineligible": False, "rank": reading}
 
 
 class LiveRank:
@@ -56,11 +60,14 @@ class LiveRank:
         #: The latest update got no response, so it may have been applied, or may be later.
         self._is_in_doubt = False
 
-    async def read(self, timeout: float, final: RankFunction | None = None) -> int | None:
-        """Take a reading. Return `None` if the function declines, fails or exceeds `timeout` seconds."""
+    async def read(self, timeout: float, final: RankFunction | None = None) -> Reading:
+        """Take a reading. It is ineligible if the function declines, fails or exceeds `timeout` seconds."""
         try:
             result = await self.worker.call(final or self._function, timeout)
-            reading = None if result is None else _to_rank(result)
+            reading: Reading = "" if result is None else _to_rank(result)
+        except Decline as decline:
+            self._is_failing = False
+            return str(decline)
         except Interrupted:
             cause = f"has not returned after {timeout:.1f} s"
         except Exception as error:
@@ -73,9 +80,9 @@ class LiveRank:
             self._is_failing = True
             kind = "final rank" if final else "rank"
             warn(f"ineligible in election {self._election}: the {kind} function {cause}")
-        return None
+        return ""
 
-    async def report(self, campaign: Acquisition, identity: Message, first: int | None, taken: float) -> None:
+    async def report(self, campaign: Acquisition, identity: Message, first: Reading, taken: float) -> None:
         """Send changes until cancelled. The candidate stands with the reading `first` of the time `taken`."""
         interval = interval_of(campaign.session.deadline.ttl)
         vacancy = _Vacancy()
@@ -83,19 +90,29 @@ class LiveRank:
         sent = first
         # The ended epoch for which `sent` is final.
         final_for: int | None = None
+        # The latest question that has arrived since a reading began.
+        asked = 0
+
+        def on_question(number: int) -> None:
+            nonlocal asked
+            asked = number
+            vacancy.began.set("a transfer has asked for the rank")
+
+        campaign.on_question = on_question
         try:
             while True:
                 pause = min(interval, _VACANT_INTERVAL) if vacancy.is_open else interval
                 await wait_any(vacancy.began, timeout=taken + pause - _clock.now())
                 if vacancy.began.reason:
                     vacancy.began = Latch()
+                question, asked = asked, 0
 
                 awaited = await self._awaited_epoch(campaign)
                 taken = _clock.now()
                 is_new_report = False
                 if awaited is not None and awaited != final_for:
                     reading = await self._read_final(awaited, interval)
-                    is_new_report = reading is not None
+                    is_new_report = isinstance(reading, int)
                     final_for = awaited if is_new_report else None
                 else:
                     reading = await self._read_ordinary(campaign, interval)
@@ -104,10 +121,11 @@ class LiveRank:
                         final_for = None
                         taken = -math.inf
 
-                if reading != sent or is_new_report or self._is_in_doubt:
-                    await self._update(campaign, identity, reading, final_for)
+                if reading != sent or is_new_report or self._is_in_doubt or question:
+                    await self._update(campaign, {**identity, "question": question}, reading, final_for)
                     sent = reading
         finally:
+            campaign.on_question = None
             observing.cancel()
 
     async def _awaited_epoch(self, campaign: Acquisition) -> int | None:
@@ -119,17 +137,17 @@ class LiveRank:
             return None
         return int(response.get("term", {}).get("epoch", 0)) if response.get("awaits_reports") else None
 
-    async def _read_final(self, ended_epoch: int, interval: float) -> int | None:
+    async def _read_final(self, ended_epoch: int, interval: float) -> Reading:
         if self.final is None:
             return await self.read(interval)
         return await self.read(FINAL_READING_MAX, functools.partial(self.final, ended_epoch))
 
-    async def _read_ordinary(self, campaign: Acquisition, interval: float) -> int | None:
+    async def _read_ordinary(self, campaign: Acquisition, interval: float) -> Reading:
         began = _clock.now()
         reading = await self.read(interval)
 
         took = _clock.now() - began
-        if reading is not None and took > _QUICK_READING and not self._was_too_slow:
+        if isinstance(reading, int) and took > _QUICK_READING and not self._was_too_slow:
             campaign.cluster.spawn(self._warn_if_too_slow(campaign, took))
         return reading
 
@@ -152,7 +170,7 @@ class LiveRank:
             )
 
     async def _update(
-        self, campaign: Acquisition, identity: Message, reading: int | None, ended_epoch: int | None
+        self, campaign: Acquisition, identity: Message, reading: Reading, ended_epoch: int | None
     ) -> None:
         request = {**identity, **fields_of(reading), "seq": next(_sequence)}
         if ended_epoch is not None:

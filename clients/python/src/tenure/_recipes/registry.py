@@ -268,7 +268,9 @@ class Registered:
         return await self.register()
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
-        await best_effort(self._leave("" if self._scopes.shutdown.begun.reason else _failures.describe(error)))
+        await best_effort(
+            self._leave("" if self._scopes.shutdown.begun.reason else _failures.describe(error))
+        )
 
     @property
     def _reported_health(self) -> str:

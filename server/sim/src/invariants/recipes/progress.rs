@@ -81,7 +81,7 @@ impl Progress {
             let owner = segments.iter().chain([&&*lease]).find_map(|segment| self.owners.get(*segment));
 
             let may_stay = match segments[..] {
-                ["ended" | "elections" | "services" | "departures" | "stopped", ..]
+                ["ended" | "elections" | "services" | "hosts" | "departures" | "stopped", ..]
                 | ["election", _, "term", "now" | "past", ..]
                 | ["election", _, "transfer" | "settling", ..]
                 | ["registry", _, "overrides" | "withdrawals", ..] => true,

@@ -1,38 +1,38 @@
-//! Runs a transfer, and checks that its target is alive. The session of a dead candidate lasts for a
-//! TTL, so the recipe cannot tell it from a live one, and this module waits for a renewal.
+//! Runs a transfer: waits for the answers of the candidates, follows the handover, and checks that
+//! the new leader is alive. The recipe has the rules; this module has the clock.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::{Stream, stream};
-use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::transfer_event::{Phase, Reason};
-use tenure_proto::tenure::v1::{ElectionHistoryRequest, ElectionTerm, TransferEvent, TransferRequest};
-use tenure_recipes::election::TransferProgress;
-use tenure_recipes::numbers::HasSession;
-use tenure_recipes::{Epoch, Error, Primitives, SessionId};
+use tenure_proto::tenure::v1::{TransferEvent, TransferRequest};
+use tenure_recipes::election::{Life, Poll, TransferProgress};
+use tenure_recipes::{Epoch, Error};
 use tenure_state::Revision;
 use tokio::time::MissedTickBehavior;
 use tokio_stream::StreamExt;
 use tonic::Status;
 
+use super::renewals::{Renewal, Renewals};
 use super::{PROGRESS_INTERVAL, elections};
 use crate::api::header::Headers;
 use crate::api::reason;
 use crate::node::LocalStore;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Time for which a renewal shows that the target is alive.
-const FRESH: Duration = Duration::from_secs(1);
+/// Bounds of the pause between two looks at the answers, which grows with the time waited.
+const PAUSE_MIN: Duration = Duration::from_millis(5);
+const PAUSE_MAX: Duration = Duration::from_millis(100);
+/// Time that a new leader gets to answer even if the deadline has passed.
+const ANSWER_TIME_MIN: Duration = Duration::from_secs(2);
 
 struct Transfer {
-    headers: Headers,
     store: LocalStore,
-    request: TransferRequest,
-    /// The sessions of which one must be renewed before the leader is asked.
-    targets: Vec<SessionId>,
+    name: String,
+    began_at: Duration,
+    /// `None` if the operator vouches for the target.
+    poll: Option<Poll>,
+    renewals: Renewals,
     progress: Option<TransferProgress<LocalStore>>,
-    heard_at: Option<Duration>,
     is_requested: bool,
 }
 
@@ -42,22 +42,10 @@ pub(super) async fn start(
     store: LocalStore,
     request: TransferRequest,
 ) -> Result<impl Stream<Item = Result<TransferEvent, Status>> + Send, Status> {
-    let (targets, revision) =
-        elections(&store).transfer_targets(&request).await.map_err(reason::from_error)?;
-    // With `skip_delay`, the operator vouches for the target.
-    let targets = if request.skip_delay { Vec::new() } else { targets };
-    let mut transfer = Transfer {
-        headers: headers.clone(),
-        store,
-        request,
-        targets,
-        progress: None,
-        heard_at: None,
-        is_requested: false,
-    };
-    if transfer.targets.is_empty() {
-        transfer.ask_leader().await.map_err(reason::from_error)?;
-    }
+    let transfer = Transfer::begin(headers.clone(), store, request).await.map_err(reason::from_error)?;
+    let revision = transfer.poll.as_ref().map(Poll::revision);
+    let revision =
+        revision.or(transfer.progress.as_ref().map(TransferProgress::revision)).unwrap_or_default();
 
     let events = stream::try_unfold(transfer, async |mut transfer| {
         let event = transfer.next().await.map_err(reason::from_error)?;
@@ -86,20 +74,34 @@ fn with_progress(
 }
 
 impl Transfer {
-    async fn ask_leader(&mut self) -> Result<(), Error> {
-        self.progress = Some(elections(&self.store).transfer(&self.request).await?);
-        Ok(())
+    async fn begin(headers: Headers, store: LocalStore, request: TransferRequest) -> Result<Transfer, Error> {
+        let began_at = store.now();
+        let elections = elections(&store);
+        let (poll, progress) = if request.skip_delay || request.accept_loss {
+            (None, Some(elections.transfer(&request).await?))
+        } else {
+            let mut poll = elections.poll(&request).await?;
+            let progress = elections.advance(&mut poll, Duration::ZERO).await?;
+            (Some(poll), progress)
+        };
+
+        let renewals = Renewals::new(headers, store.clone());
+        Ok(Transfer { store, name: request.name, began_at, poll, renewals, progress, is_requested: false })
     }
 
     async fn next(&mut self) -> Result<Option<TransferEvent>, Error> {
-        let targets = std::mem::take(&mut self.targets);
-        if !targets.is_empty() {
-            let Some(session) = self.wait_for_renewal(targets).await? else {
-                return Ok(Some(unheard(TransferEvent::default())));
-            };
-            self.heard_at = Some(self.store.now());
-            self.request.to_session_id = session.0;
-            self.ask_leader().await?;
+        while let (None, Some(poll)) = (&self.progress, &mut self.poll) {
+            for session in poll.awaited_renewals() {
+                if let Some(Renewal { interval, is_seen, .. }) = self.renewals.check(session).await? {
+                    poll.record_session(session, interval, is_seen);
+                }
+            }
+
+            let waited = self.store.now().saturating_sub(self.began_at).max(PAUSE_MIN);
+            self.progress = elections(&self.store).advance(poll, waited).await?;
+            if self.progress.is_none() {
+                pause(waited).await;
+            }
         }
 
         let Some(progress) = &mut self.progress else { return Ok(None) };
@@ -107,68 +109,40 @@ impl Transfer {
         self.is_requested |= event.phase() == Phase::Requested;
 
         let is_elected = self.is_requested && matches!(event.phase(), Phase::Committed | Phase::Forced);
-        let is_fresh = self.heard_at.is_some_and(|heard_at| self.store.now() < heard_at + FRESH);
-        let needs_proof = is_elected && !is_fresh && !self.request.skip_delay;
-        if needs_proof && self.ends_unheard(Epoch(event.epoch)).await? {
-            return Ok(Some(unheard(event)));
+        if is_elected && !self.shows_life(Epoch(event.epoch)).await? {
+            let (phase, reason) = (Phase::Aborted.into(), Reason::TargetUnheard.into());
+            return Ok(Some(TransferEvent { phase, reason, epoch: 0, token: 0, ..event }));
         }
         Ok(Some(event))
     }
 
-    /// Waits until the leader of a new term renews or loses its session. Returns whether it has lost the
-    /// term without a sign of life. A term that is no longer on record cannot be judged, and passes.
-    async fn ends_unheard(&self, epoch: Epoch) -> Result<bool, Error> {
-        let Some(leader) = self.term(epoch).await?.and_then(|term| term.leader) else { return Ok(false) };
-        if leader.report.is_some() || self.wait_for_renewal(vec![leader.session()]).await?.is_some() {
-            return Ok(false);
-        }
+    /// Returns whether the leader of a new term is alive, which it may have ceased to be during the handover.
+    async fn shows_life(&mut self, epoch: Epoch) -> Result<bool, Error> {
+        let Some(poll) = &self.poll else { return Ok(true) };
+        let elected_at = self.store.now();
+        let limit =
+            poll.deadline().map(|deadline| (self.began_at + deadline).max(elected_at + ANSWER_TIME_MIN));
+        self.renewals.forget_old();
 
-        // A leader with little work closes its session before a renewal is due.
-        let end = self.term(epoch).await?.map(|term| term.end());
-        Ok(!matches!(end, Some(End::Resigned | End::Transferred | End::Closed)))
-    }
-
-    async fn term(&self, epoch: Epoch) -> Result<Option<ElectionTerm>, Error> {
-        let name = self.request.name.clone();
-        let request = ElectionHistoryRequest { name, before_epoch: epoch.next().0, limit: 1 };
-        Ok(elections(&self.store).history(&request).await?.terms.pop())
-    }
-
-    /// Returns the first of `sessions` that is renewed from now on, or `None` if all end.
-    async fn wait_for_renewal(&self, mut sessions: Vec<SessionId>) -> Result<Option<SessionId>, Error> {
-        let seconds = |count: i64| Duration::from_secs(count.try_into().unwrap_or(0));
-        // The latest time at which each session expires unless it is renewed, by the Raft term in which that
-        // was seen: a new leader extends all leases.
-        let mut expiries = BTreeMap::new();
-
-        while !sessions.is_empty() {
-            for session in sessions.clone() {
-                let asked_at = self.store.now();
-                let Some(left) = self.store.time_to_live(session.lease()).await? else {
-                    sessions.retain(|other| *other != session);
-                    continue;
-                };
-
-                // The remaining time is rounded down to whole seconds.
-                let latest = self.store.now() + seconds(left.remaining_s + 1);
-                let expiry = expiries.entry((session, self.headers.leadership().term)).or_insert(latest);
-                if left.remaining_s > 0 && asked_at + seconds(left.remaining_s) > *expiry + POLL_INTERVAL {
-                    return Ok(Some(session));
-                }
-                *expiry = latest.min(*expiry);
+        loop {
+            let is_overdue = limit.is_some_and(|limit| self.store.now() >= limit);
+            match elections(&self.store).check_life(&self.name, epoch).await? {
+                Life::Shown => return Ok(true),
+                Life::Lost => return Ok(false),
+                Life::Asked if is_overdue => return Ok(false),
+                Life::Asked => {}
+                Life::Renewing(session) => match self.renewals.check(session).await? {
+                    Some(renewal) if renewal.is_seen => return Ok(true),
+                    // It has renewed during the questions, and its next renewal may not be due yet.
+                    Some(renewal) if is_overdue => return Ok(!renewal.is_late),
+                    _ => {}
+                },
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            pause(self.store.now().saturating_sub(elected_at)).await;
         }
-        Ok(None)
     }
 }
 
-fn unheard(event: TransferEvent) -> TransferEvent {
-    TransferEvent {
-        phase: Phase::Aborted.into(),
-        reason: Reason::TargetUnheard.into(),
-        epoch: 0,
-        token: 0,
-        ..event
-    }
+async fn pause(waited: Duration) {
+    tokio::time::sleep((waited / 4).clamp(PAUSE_MIN, PAUSE_MAX)).await;
 }

@@ -6,6 +6,7 @@ import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.Consumer;
+import java.util.function.LongConsumer;
 import org.jspecify.annotations.Nullable;
 
 /** One request for a lock or term, from its first attempt until the server confirms its end. */
@@ -46,6 +47,9 @@ final class Acquisition {
   volatile boolean isManaged;
 
   volatile boolean isFinished;
+
+  /** Receives the number of a question to a waiting candidate, if that needs a new rank. */
+  volatile @Nullable LongConsumer onQuestion;
 
   /** Has a permit when a waiter should repeat its request. */
   final Semaphore news = new Semaphore(0);
@@ -166,6 +170,9 @@ final class Acquisition {
 
   /** Applies this acquisition's entry of a report. The caller holds the session's monitor. */
   void apply(long revision, Json entry) {
+    if (entry.has("question")) {
+      answer(entry.object("question"), entry.text("state").equals("WAITING"));
+    }
     if (revision < listedFrom || !loss.isEmpty()) {
       return;
     }
@@ -184,6 +191,26 @@ final class Acquisition {
     } else {
       releaseRequest = null;
     }
+  }
+
+  /** Shows a transfer that this candidate is alive. The next report repeats an open question. */
+  private void answer(Json question, boolean isWaiting) {
+    LongConsumer listener = onQuestion;
+    if (isWaiting && listener != null) {
+      listener.accept(question.number("question"));
+      return;
+    }
+
+    Call call = session.call("/v1/elections/update-candidate", question);
+    Limit limit = Limit.until(() -> remaining() == 0).atMost(session.cluster.timeout);
+    Threads.start(
+        () -> {
+          try {
+            session.cluster.send(call, limit);
+          } catch (TenureException e) {
+            Log.debug("cannot answer a transfer in " + claim.subject() + ": " + e.getMessage());
+          }
+        });
   }
 
   private void onHandover(String successor) {

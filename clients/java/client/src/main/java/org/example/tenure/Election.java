@@ -160,6 +160,7 @@ public final class Election {
 
     Json candidate =
         request.copy().with("value", Arguments.text("the value", value, 0, VALUE_BYTES_MAX));
+    candidate.with("answers_questions", true);
     candidate.with("stands_again", standsAgain).with("needs_quorum", finalRank != null);
     if (!candidate.has("candidate_id")) {
       candidate.with("candidate_id", Host.newId());

@@ -28,11 +28,15 @@ final class LiveRank {
   /** Has a permit when the next reading is due at once, as at the start of a vacancy. */
   private final Semaphore due = new Semaphore(0);
 
+  /** The latest question that has arrived since a reading began, or 0. */
+  private final AtomicLong asked = new AtomicLong();
+
   private volatile boolean isVacant;
 
   // After the start, only the thread that takes readings uses these.
   private double readAt = Clock.now();
   private OptionalLong rank;
+  private String sentReason = "";
   private boolean needsUpdate;
   private boolean isUpdateFailing;
   private boolean isStarted;
@@ -64,6 +68,11 @@ final class LiveRank {
       return;
     }
     isStarted = true;
+    acquisition.onQuestion =
+        question -> {
+          asked.set(question);
+          due.release();
+        };
 
     Limit life = Limit.until(() -> acquisition.isRunning() || acquisition.remaining() == 0);
     Threads.start(() -> observe(acquisition.claim, life));
@@ -77,6 +86,7 @@ final class LiveRank {
       double pause = isVacant ? Math.min(interval, VACANT_INTERVAL_SECONDS) : interval;
       life.notAfter(readAt + pause).await(due::tryAcquire);
       due.drainPermits();
+      long question = asked.getAndSet(0);
 
       readAt = Clock.now();
       OptionalLong epoch = awaitedEpoch(claim, life.atMost(callSeconds));
@@ -91,9 +101,10 @@ final class LiveRank {
         takeOrdinaryReading(claim, life);
       }
 
+      needsUpdate |= question != 0 || !function.declineReason.equals(sentReason);
       if (needsUpdate) {
         // The limit keeps an old reading from being retried when a new one is due.
-        update(claim, life.atMost(callSeconds));
+        update(claim, question, life.atMost(callSeconds));
       }
     }
   }
@@ -160,7 +171,7 @@ final class LiveRank {
     }
   }
 
-  private void update(Claim claim, Limit limit) {
+  private void update(Claim claim, long question, Limit limit) {
     long sequence = SEQUENCE.incrementAndGet();
     session.unconfirmedRanks.put(claim.candidacy(), sequence);
 
@@ -168,7 +179,8 @@ final class LiveRank {
         Json.of("name", claim.name())
             .with("session_id", session.id)
             .with("candidate_id", claim.request().text("candidate_id"))
-            .with("seq", sequence);
+            .with("seq", sequence)
+            .with("question", question);
     finalFor.ifPresent(epoch -> request.with("ended_epoch", epoch));
 
     try {
@@ -210,7 +222,9 @@ final class LiveRank {
     }
   }
 
-  private static Json withReading(Json request, OptionalLong reading) {
+  private Json withReading(Json request, OptionalLong reading) {
+    sentReason = function.declineReason;
+    request.with("decline_reason", sentReason);
     reading.ifPresent(rank -> request.with("rank", rank));
     return request.with("ineligible", reading.isEmpty());
   }

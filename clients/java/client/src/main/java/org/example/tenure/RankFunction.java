@@ -11,12 +11,15 @@ import org.jspecify.annotations.Nullable;
 final class RankFunction {
   private static final double FINAL_SECONDS_MAX = 60;
 
-  private record Result(OptionalLong rank, String failure) {}
+  private record Result(OptionalLong rank, String failure, String reason) {}
 
   private record Invocation(CompletableFuture<Result> result, double deadline, String allowance) {}
 
   /** Set by the warning about the settling period, which is not repeated in later candidacies. */
   final AtomicBoolean wasTooSlow = new AtomicBoolean();
+
+  /** Why the latest reading has declined, or an empty string. */
+  volatile String declineReason = "";
 
   private final String election;
   private final Callable<OptionalLong> function;
@@ -73,9 +76,11 @@ final class RankFunction {
     if (limit.notAfter(invocation.deadline).awaitDone(invocation.result)) {
       Result result = invocation.result.join();
       report(result.failure);
+      declineReason = result.reason;
       return result.rank;
     }
 
+    declineReason = "";
     if (Clock.now() >= invocation.deadline) {
       report("has not returned within " + invocation.allowance);
     }
@@ -99,9 +104,11 @@ final class RankFunction {
 
   private static Result call(Callable<OptionalLong> code) {
     try {
-      return new Result(Objects.requireNonNull(code.call(), "it returned null"), "");
+      return new Result(Objects.requireNonNull(code.call(), "it returned null"), "", "");
+    } catch (DeclineException e) {
+      return new Result(OptionalLong.empty(), "", Objects.requireNonNullElse(e.getMessage(), ""));
     } catch (Exception | Error e) {
-      return new Result(OptionalLong.empty(), "failed: " + e);
+      return new Result(OptionalLong.empty(), "failed: " + e, "");
     }
   }
 

@@ -91,6 +91,9 @@ public final class HolderDriver {
       Election.FinalRank finalRank =
           endedEpoch -> {
             emit(id, "final", Json.of("token", endedEpoch));
+            if (rank < 0) {
+              throw new DeclineException("no data");
+            }
             return OptionalLong.of(rank);
           };
       election = election.rank(() -> OptionalLong.of(rank)).finalRank(finalRank);

@@ -1,0 +1,139 @@
+//! Tests that transfers and drains of hosts move a leader only if another candidate can take over.
+
+use rustix::process::Signal;
+
+use crate::elections::{election, stand, wait_for_leader};
+use crate::fixture::running::{Running, until};
+use crate::fixture::single::{Single, printed};
+
+/// Starts candidates on hosts of their own, of which the first leads. No renewal is due during a test.
+fn candidates<const N: usize>(member: &Single, ids: [&str; N], flags: &[&str]) -> [Running; N] {
+    let running = ids.map(|id| {
+        let candidate =
+            stand(member, id, &[&["--ttl=30m", &format!("--label=host=host-{id}")], flags].concat());
+        until("it stands", || {
+            election(member).to_string().contains(&format!("\"{id}\""))
+                && printed(&member.run("ls hosts")).contains(&format!("host-{id}"))
+        });
+        candidate
+    });
+    wait_for_leader(member, ids[0]);
+    running
+}
+
+fn start(member: &Single, line: &str) -> Running {
+    let endpoints = format!("--endpoints={}", member.address());
+    let (subcommand, rest) = line.split_once(' ').unwrap();
+    Running::start(&[subcommand, &endpoints].into_iter().chain(rest.split(' ')).collect::<Vec<_>>())
+}
+
+#[test]
+fn transfer_leaves_the_leader_alone_if_a_replica_has_just_died() {
+    let member = Single::start(&[]);
+    member.ok("policy election db --replicas a,b,c");
+    let [_a, _b, c] = candidates(&member, ["a", "b", "c"], &["--rank-command", "echo 1"]);
+
+    c.signal(Signal::STOP);
+    for line in ["transfer db --to b --deadline 6s --force", "transfer db --to c --deadline 2s --yes"] {
+        let (code, stderr) = member.err(line);
+        assert!(
+            code == 1 && stderr.contains("no answer from") && stderr.contains("was not asked to stop"),
+            "{stderr}"
+        );
+    }
+    assert_eq!(election(&member)["term"]["epoch"], 1);
+
+    c.signal(Signal::CONT);
+    assert!(member.ok("transfer db --to c").ends_with("c leads, epoch 2\n"));
+}
+
+#[test]
+fn drain_moves_a_leader_by_an_alias_and_names_the_locks() {
+    let member = Single::start(&[]);
+    let _web =
+        start(&member, "register web --host 192.0.2.7 --port 80 --label host=node-7 --check exec:true");
+    let _lock = start(&member, "lock nightly -- sleep 600");
+    let _a = stand(&member, "a", &["--value", "192.0.2.7:5432", "--label=host=pod-a"]);
+    wait_for_leader(&member, "a");
+    until("the rest runs", || {
+        printed(&member.run("ls hosts")).contains("node-7") && member.ok("ls locks").contains("nightly")
+    });
+
+    let (code, stderr) = member.err("drain --host node-7 --wait");
+    assert!(code == 1 && stderr.contains("no other candidate can take over"), "{stderr}");
+    let _b = stand(&member, "b", &["--value", "192.0.2.8:5432", "--label=host=pod-b"]);
+    until("b stands", || election(&member)["candidates"][0] == "b");
+    member.ok("drain --host node-7 --services-only");
+    member.ok("drain web --host node-7");
+    assert_eq!(election(&member)["term"]["leader"], "a");
+
+    let output = member.ok("drain --host NODE-7 --keep --wait --deadline 1s");
+    assert!(output.contains("moved db to b, epoch 2") && output.contains("leads nothing"), "{output}");
+    let here = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let output = member.ok(&format!("drain --host {here} --wait --deadline 1s"));
+    assert!(output.contains("still holds the lock or run nightly"), "{output}");
+    assert!(member.err("drain --host node-9 --keep --wait").1.contains("no candidate is there"));
+    assert!(!member.ok("ls hosts").contains("node-9"));
+}
+
+#[test]
+fn kept_drain_prevents_preemption_until_it_ends() {
+    let member = Single::start(&[]);
+    let _candidates = candidates(&member, ["a"], &[]);
+    member.ok("policy election db --preemption graceful");
+    member.ok("drain --host host-b --keep");
+
+    let _b = stand(&member, "b", &["--priority=9", "--label=host=host-b"]);
+    until("b stands", || member.ok("why db").contains("b is on a drained host"));
+    assert!(!member.ok("why db").contains("handover"));
+    member.ok("undrain --host host-b");
+    wait_for_leader(&member, "b");
+}
+
+#[test]
+fn drain_of_a_standby_fails_if_the_quorum_needs_it() {
+    let member = Single::start(&[]);
+    member.ok("policy election db --replicas a,b,c");
+    let _replicas = candidates(&member, ["a", "b", "c"], &["--rank-command", "echo 1"]);
+
+    member.ok("drain --host host-b --keep --wait");
+    for host in ["host-a", "host-c"] {
+        let (code, stderr) = member.err(&format!("drain --host {host} --wait"));
+        assert!(code == 1 && stderr.contains("without the drained hosts"), "{stderr}");
+    }
+    assert_eq!(election(&member)["term"]["epoch"], 1);
+}
+
+#[test]
+fn waiting_drain_fails_for_a_user_who_cannot_read_every_election() {
+    let member = Single::start(&["--bcrypt-cost=4"]);
+    for line in [
+        "user add root:pw --role root",
+        "user add on:pw --role tenure:operator",
+        "grant on keys /_tenure/registry/",
+        "auth enable",
+    ] {
+        member.ok(line);
+    }
+
+    assert!(member.err("drain --host h --keep --wait --user on:pw").1.contains("may not read all elections"));
+    assert!(printed(&member.run("drain --host h --keep --user on:pw")).contains("stays drained"));
+    member.ok("grant on keys /_tenure/election/ --read --user root:pw");
+    assert!(member.err("drain --host h --keep --user on:pw").1.contains("add --services-only"));
+    member.ok("grant on keys /_tenure/election/ --user root:pw");
+    member.ok("drain --host h --keep --user on:pw");
+}
+
+#[test]
+fn restore_and_why_name_the_step_that_a_declining_replica_needs() {
+    let member = Single::start(&[]);
+    let home = tempfile::tempdir().unwrap();
+    member.ok("policy election db --replicas a");
+    let _a = stand(&member, "a", &["--rank-command", "echo decline: run --after-epoch 7"]);
+    until("the reason arrives", || member.ok("why db").contains("a declines: run --after-epoch 7"));
+
+    let [backup, data] = ["backup", "data"].map(|name| home.path().join(name).display().to_string());
+    member.ok(&format!("snapshot save {backup}"));
+    let restored = printed(&crate::fixture::tenure(&["snapshot", "restore", &backup, "--data-dir", &data]));
+    assert!(restored.contains("elections db may have gone back"), "{restored}");
+}
