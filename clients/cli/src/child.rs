@@ -23,6 +23,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -39,6 +40,14 @@ use crate::connection::Endpoints;
 use crate::failure::Failure;
 use crate::output::warn;
 use crate::signals::{self, Signals};
+
+static WAS_ABANDONED: AtomicBool = AtomicBool::new(false);
+
+/// Returns whether an exit code of 0 means that the work is complete. It does not after a signal, nor
+/// if the command has left processes that had to be stopped, as a server does that makes itself a daemon.
+pub fn has_ended_unaided() -> bool {
+    !crate::signals::has_arrived() && !WAS_ABANDONED.load(Ordering::Relaxed)
+}
 
 /// Variable with the sessions of all enclosing `tenure` processes, separated by commas.
 const OUTER_SESSIONS: &str = "TENURE_OUTER_SESSIONS";
@@ -334,6 +343,7 @@ impl Running {
                 self.group = (!can_list_descendants()).then_some(ProcessGroup(command))
             }
             Report::Exited => self.has_exited = true,
+            Report::Abandoned => WAS_ABANDONED.store(true, Ordering::Relaxed),
             Report::Warning(text) => warn(&text),
             Report::Expired if self.loss_reason.is_none() => self.record_loss(self.expiry_reason().into()),
             Report::Expired => {}

@@ -63,7 +63,7 @@ pub fn display_name(labels: &BTreeMap<String, String>, id: &str) -> String {
     }
 }
 
-fn truncate_label(text: &str) -> String {
+pub fn truncate_label(text: &str) -> String {
     text[..text.floor_char_boundary(LABEL_BYTES_MAX)].to_owned()
 }
 

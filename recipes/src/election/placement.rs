@@ -5,6 +5,9 @@ use std::net::IpAddr;
 use tenure_proto::registry::normalize_host;
 use tenure_proto::tenure::v1::{Candidate, ElectionTerm};
 
+/// The label of a candidate that publishes its address only as a leader.
+pub const ADDRESS_LABEL: &str = "address";
+
 /// The address in a published value.
 pub struct Address<'a> {
     /// The host and the port, as they were written.
@@ -36,7 +39,8 @@ impl Address<'_> {
     }
 }
 
-/// Returns the normalized names of a candidate's host: its label `host`, and the host in its value.
+/// Returns the normalized names of a candidate's host: its label `host`, and the hosts in its value
+/// and its [`ADDRESS_LABEL`].
 pub(super) fn of_candidate(candidate: &Candidate) -> Vec<String> {
     names(candidate, [candidate.value.as_str(), ""])
 }
@@ -48,7 +52,8 @@ pub(super) fn of_leader(term: &ElectionTerm) -> Vec<String> {
 
 fn names(candidate: &Candidate, values: [&str; 2]) -> Vec<String> {
     let label = candidate.labels.get("host").map(String::as_str);
-    let in_values = values.into_iter().filter_map(Address::parse).map(|address| address.host);
+    let address = candidate.labels.get(ADDRESS_LABEL).map(String::as_str);
+    let in_values = values.into_iter().chain(address).filter_map(Address::parse).map(|address| address.host);
 
     let mut names: Vec<String> = label.into_iter().chain(in_values).map(normalize_host).collect();
     names.retain(|name| !name.is_empty() && name.len() <= crate::check::LABEL_BYTES_MAX);

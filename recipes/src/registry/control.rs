@@ -9,8 +9,9 @@ use tenure_proto::range::key_after;
 use tenure_proto::tenure::v1::set_instance_request::{Change, Condition};
 use tenure_proto::tenure::v1::set_instance_response::Outcome;
 use tenure_proto::tenure::v1::{
-    EndProtectionRequest, EndProtectionResponse, Instance, InstanceRecord, ServicePolicy, SetInstanceRequest,
-    SetInstanceResponse, SetServicePolicyRequest, SetServicePolicyResponse, set_service_policy_response,
+    EndProtectionRequest, EndProtectionResponse, Instance, InstanceOverrides, InstanceRecord, ServicePolicy,
+    SetInstanceRequest, SetInstanceResponse, SetServicePolicyRequest, SetServicePolicyResponse,
+    set_service_policy_response,
 };
 
 use super::former;
@@ -104,9 +105,15 @@ impl<P: Primitives> Registry<P> {
         projection::replace_record(&mut step, stored, &record, stored.kv.lease);
         self.mark_standby(&mut step, &request.service, &record);
         if is_in_service(&stored.record) && !is_in_service(&record) {
-            let is_by_operator =
-                record.maintenance || record.drain.as_ref().is_some_and(|drain| drain.persistent);
-            self.record_stop(&mut step, &request.service, is_by_operator).await?;
+            match record.drain.as_ref().filter(|_| !record.maintenance) {
+                Some(drain) if drain.persistent && !drain.host.is_empty() => {
+                    self.postpone_stop(&mut step, &request.service, &drain.host).await?
+                }
+                drain => {
+                    let is_by_operator = drain.is_none_or(|drain| drain.persistent);
+                    self.record_stop(&mut step, &request.service, is_by_operator).await?
+                }
+            }
         }
         if checks_minimum {
             // Concurrent withdrawals conflict on this key, so they cannot rely on the same count.
@@ -180,6 +187,12 @@ impl<P: Primitives> Registry<P> {
         step.require_as_read(instance_key, stored.as_ref());
         step.require_as_read(overrides_key.clone(), Some(&saved));
         step.put(overrides_key, &remaining, saved.lease);
+        // The operator expects the instance back, but it is absent.
+        let keeps_out = |overrides: &InstanceOverrides| overrides.drain.is_some() || overrides.maintenance;
+        if keeps_out(&overrides::decode(&saved)) && !keeps_out(&remaining) {
+            let is_intended = false;
+            self.record_stop(&mut step, &request.service, is_intended).await?;
+        }
         let Some(revision) = step.commit(&self.primitives).await? else { return Ok(Attempt::Retry) };
         Ok(Attempt::Done(set_instance_response(revision, Outcome::Set)))
     }

@@ -73,6 +73,10 @@ impl<P: Primitives> Registry<P> {
         let mut drain =
             HostDrain { host, service, reason, since_unix_ms: self.now_unix_ms(), elections, aliases };
 
+        if undrain {
+            self.resume_stops(&drain.host, &drain.service).await?;
+        }
+
         let mut attempts = Attempts::default();
         loop {
             let (_, [stored]) = read_keys(&self.primitives, [&key]).await?;

@@ -3,7 +3,7 @@
 //! ```text
 //! services/<service>                       policy; exists while the service has a policy or instances
 //! former/<service>                         a revision; on a lease while the service is absent
-//! stopped/<service>                        Unix milliseconds, on a lease: an instance was stopped
+//! stopped/<service>                        Unix milliseconds or a host, on a lease: an instance was stopped
 //! departures/<service>/<id>                InstanceRecord, on a lease: an instance that has left
 //! registry/<service>/instance/<id>         InstanceRecord; once lost, on the lease that removes it
 //! registry/<service>/alive/<id>            empty, on the lease that heartbeats renew

@@ -9,7 +9,9 @@ use futures::future::join_all;
 use tenure_grpc::etcdserverpb::lease_client::LeaseClient;
 use tenure_grpc::tenure_v1::elections_client::ElectionsClient;
 use tenure_harness::{Cluster, Server};
-use tenure_proto::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest};
+use tenure_proto::etcdserverpb::{
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
+};
 use tenure_proto::tenure::v1::campaign_event::{Event as Campaign, ended};
 use tenure_proto::tenure::v1::election_event::Event;
 use tenure_proto::tenure::v1::election_resign_response::Outcome as Resigned;
@@ -80,9 +82,8 @@ impl Members {
                 let renewed = tokio::time::timeout(Duration::from_secs(1), async {
                     client.lease_keep_alive(request).await?.into_inner().message().await
                 });
-                if matches!(renewed.await, Ok(Ok(Some(_)))) {
-                    tokio::time::sleep(Duration::from_secs(1)).await;
-                }
+                let pause_ms = if matches!(renewed.await, Ok(Ok(Some(_)))) { 1_000 } else { 10 };
+                tokio::time::sleep(Duration::from_millis(pause_ms)).await;
             }
         })
     }
@@ -415,6 +416,13 @@ async fn transfer_succeeds_only_with_a_target_that_renews_its_session() {
 
     // The target dies while the leader stops.
     renewals[2].abort();
+    // A renewal of the last second would still count as a sign of life.
+    let remaining = LeaseTimeToLiveRequest { id: sessions[2], keys: false };
+    while LeaseClient::new(members.channel(0)).lease_time_to_live(remaining).await.unwrap().get_ref().ttl
+        > TTL_S - 3
+    {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
     let token = members.leader().await.term.unwrap().token;
     let resignation = ElectionResignRequest { name: NAME.into(), token, ..Default::default() };
     members.elections(0).resign(resignation).await.unwrap();

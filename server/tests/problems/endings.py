@@ -32,6 +32,7 @@ SITUATIONS = {
     "retired": ("start a, stop a", "retire", ""),
     "preview/temporary": ("start a, stop a", "", ""),
     "one-off": ("start a, finish a", "", "warning unless finished"),
+    "daemon": ("start a, daemonize a", "", "warning"),
     "crash": ("start a, crash a", "", "error"),
     "failed-rollout": ("start a, start b, stop a, stop b", "", "warning"),
 }
@@ -45,7 +46,7 @@ def build_clients(stage: Stage, builds_all: bool) -> dict[str, Client]:
 
     def command_line(kind: str, name: str, identity: str) -> list[str]:
         words = ["elect"] if kind == "election" else ["register", "--port=80", "--shutdown-delay=0s"]
-        script = 'read -r line; [ "$line" != crash ]'
+        script = 'read -r line; case $line in crash) exit 1;; daemonize) sleep 600 & ;; esac'
         options = [name, "--id", identity, "--endpoints", endpoints]
         return [str(stage.binaries / "tenure"), *words, *options, "--", "sh", "-c", script]
 
@@ -112,7 +113,8 @@ class Cell:
         if action == "stop" and self.is_command_line:
             process.terminate()
             process.wait(TIMEOUT_S)
-        process.communicate(b"crash\n" if action == "crash" else b"", TIMEOUT_S)
+        is_told = action == "crash" or (action == "daemonize" and self.is_command_line)
+        process.communicate(f"{action}\n".encode() if is_told else b"", TIMEOUT_S)
 
     def present(self) -> set[str]:
         """Return the IDs of the instances, or of the leader and the candidates."""

@@ -57,6 +57,8 @@ pub enum Report {
     /// The `stop` time of the last [`Instruction::Deadline`] passed without a newer one, so the command was
     /// asked to stop.
     Expired,
+    /// The command has left background processes, which are stopped although nobody has asked for that.
+    Abandoned,
     /// A line for the user.
     Warning(String),
 }
@@ -104,6 +106,7 @@ impl Message for Report {
             Report::Started(pid) => format!("started {}", pid.as_raw_nonzero()),
             Report::Exited => "exited".into(),
             Report::Expired => "expired".into(),
+            Report::Abandoned => "abandoned".into(),
             Report::Warning(text) => format!("warning {}", text.replace('\n', " ")),
         }
     }
@@ -112,6 +115,7 @@ impl Message for Report {
         match line.split_once(' ') {
             None if line == "exited" => Some(Report::Exited),
             None if line == "expired" => Some(Report::Expired),
+            None if line == "abandoned" => Some(Report::Abandoned),
             // As a process group, 1 would stand for all processes.
             Some(("started", pid)) => {
                 pid.parse().ok().filter(|pid| *pid > 1).and_then(Pid::from_raw).map(Report::Started)
@@ -204,7 +208,9 @@ mod tests {
             assert_eq!(Instruction::decode(&instruction.encode()), Some(instruction));
         }
         let started = Report::Started(Pid::from_raw(7).unwrap());
-        for report in [started, Report::Exited, Report::Expired, Report::Warning("two words".into())] {
+        for report in
+            [started, Report::Exited, Report::Expired, Report::Abandoned, Report::Warning("two words".into())]
+        {
             assert_eq!(Report::decode(&report.encode()), Some(report));
         }
         for line in ["", "kill all", "signal", "signal 9", "until 1", "until x 2"] {

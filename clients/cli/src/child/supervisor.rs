@@ -416,7 +416,10 @@ impl Supervisor {
                 None => format_processes(&descendants()),
             };
             let (action, advice) = match self.asked {
-                Asked::Nobody => ("stopping", "; a server must stay in the foreground"),
+                Asked::Nobody => {
+                    self.control.send(&Report::Abandoned);
+                    ("stopping", "; a server must stay in the foreground")
+                }
                 Asked::Group | Asked::All => ("waiting for", ""),
             };
             self.warn(format!(

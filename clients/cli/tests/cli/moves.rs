@@ -50,10 +50,9 @@ fn transfer_leaves_the_leader_alone_if_a_replica_has_just_died() {
 #[test]
 fn drain_moves_a_leader_by_an_alias_and_names_the_locks() {
     let member = Single::start(&[]);
-    let _web =
-        start(&member, "register web --host 192.0.2.7 --port 80 --label host=node-7 --check exec:true");
+    let _web = start(&member, "register web --host 127.0.0.7 --port 80 --label host=node-7");
     let _lock = start(&member, "lock nightly -- sleep 600");
-    let _a = stand(&member, "a", &["--value", "192.0.2.7:5432", "--label=host=pod-a"]);
+    let _a = stand(&member, "a", &["--value", "127.0.0.7:5432", "--label=host=pod-a"]);
     wait_for_leader(&member, "a");
     until("the rest runs", || {
         printed(&member.run("ls hosts")).contains("node-7") && member.ok("ls locks").contains("nightly")
@@ -74,6 +73,19 @@ fn drain_moves_a_leader_by_an_alias_and_names_the_locks() {
     assert!(output.contains("still holds the lock or run nightly"), "{output}");
     assert!(member.err("drain --host node-9 --keep --wait").1.contains("no candidate is there"));
     assert!(!member.ok("ls hosts").contains("node-9"));
+}
+
+#[test]
+fn drain_of_an_address_finds_a_standby_whose_value_waits_for_its_check() {
+    let member = Single::start(&[]);
+    let _a = stand(&member, "a", &["--value=192.0.2.7:5432"]);
+    wait_for_leader(&member, "a");
+    let _b = stand(&member, "b", &["--value=192.0.2.8:5432", "--check=exec:true"]);
+    until("b stands", || election(&member)["candidates"][0] == "b");
+
+    member.ok("drain --host 192.0.2.8 --keep --wait");
+    let (_, stderr) = member.err("drain --host 192.0.2.7 --wait");
+    assert!(stderr.contains("b is on a drained host"), "{stderr}");
 }
 
 #[test]

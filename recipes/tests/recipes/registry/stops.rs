@@ -4,7 +4,9 @@ use std::sync::atomic::Ordering;
 
 use tenure_problems::Code::{self, ServiceDegraded, ServiceDown, ServiceStopped};
 use tenure_proto::tenure::v1::set_instance_request::Change;
-use tenure_proto::tenure::v1::{DeregisterRequest, Drain, Health, RegisterRequest, Registration};
+use tenure_proto::tenure::v1::{
+    DeregisterRequest, Drain, Health, RegisterRequest, Registration, SetHostDrainRequest,
+};
 
 use super::fixture::{Fixture, SERVICE, instance};
 use super::problems::codes_at;
@@ -46,6 +48,16 @@ fn play(story: &str) -> Fixture {
             "drain" => {
                 _ = fixture.set(id, Change::Drain(Drain { persistent: true, ..Drain::default() }), false)
             }
+            "undrain" => _ = fixture.set(id, Change::Undrain(true), false),
+            "drain-host" => {
+                let drain = Drain { persistent: true, host: id.into(), ..Drain::default() };
+                fixture.set(id, Change::Drain(drain), false);
+            }
+            "undrain-host" => {
+                let registry = fixture.registry.clone();
+                let request = SetHostDrainRequest { host: id.into(), undrain: true, ..Default::default() };
+                run(async move { registry.set_host_drain(request).await.unwrap() });
+            }
             "maintain" => _ = fixture.set(id, Change::Maintenance(true), false),
             _ => panic!("{step}"),
         }
@@ -71,6 +83,11 @@ fn each_end_is_reported_when_the_rule_says() {
         ("start a, start b, finish a, stop b", STOPPED),
         ("start a, start b, drain a, stop b, stop a", STOPPED),
         ("start a, stop a, start-failing b, stop b", STOPPED),
+        ("start a, drain a, stop a, undrain a", STOPPED),
+        ("start a, drain-host a, stop a, undrain-host a", STOPPED),
+        ("start a, drain-host a, stop a, undrain-host b", NONE),
+        ("start a, drain-host a, undrain-host a, undrain a", NONE),
+        ("start a, drain-host a, deregister a, undrain-host a", NONE),
         ("start a, finish a", NONE),
         ("start-failing a, stop a", NONE),
         ("start a, drain a, stop a", NONE),

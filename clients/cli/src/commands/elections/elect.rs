@@ -10,6 +10,7 @@ use clap::Args;
 use futures::FutureExt;
 use tenure_client::proto::tenure::v1::ElectionResignRequest;
 use tenure_client::{Candidate, Error, Held, ReplaceableSession, Term};
+use tenure_recipes::election::placement::{ADDRESS_LABEL, Address};
 
 use super::leader_check::{CheckFlags, wait_for_failure};
 use super::rank_command::RankCommand;
@@ -132,7 +133,9 @@ impl Progress {
         match result {
             _ if self.is_unhealthy.get() => Some(Ending::Failed(UNHEALTHY.to_owned())),
             Ok(0) if self.is_stopping.get() => Some(Ending::Stopped("the command was stopped".to_owned())),
-            Ok(0) => (!self.is_handing_over.get() && !signals::has_arrived()).then_some(Ending::Finished),
+            Ok(0) => {
+                (!self.is_handing_over.get() && crate::child::has_ended_unaided()).then_some(Ending::Finished)
+            }
             Ok(code) => {
                 // A command that SIGHUP, SIGINT or SIGTERM has ended was stopped on purpose too.
                 let is_intended =
@@ -157,6 +160,10 @@ impl Elect {
         let patience = self.wait.is_none().then(|| Patience::of_candidate(self.ttl));
         let session =
             open_session(&client, self.ttl, labels.clone(), &self.name, &mut self.wait, patience).await?;
+        // A drain of this address must find the candidate, whose value waits for the check.
+        if let Some(address) = Address::parse(&self.value).filter(|_| check.is_some()) {
+            labels.insert(ADDRESS_LABEL.to_owned(), labels::truncate_label(address.host));
+        }
         labels.extend(self.label.clone());
 
         let candidate = client

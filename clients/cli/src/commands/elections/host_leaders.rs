@@ -25,6 +25,8 @@ pub struct HostElections {
     /// The host's name, and then its addresses.
     names: Vec<String>,
     elections: Vec<Election>,
+    /// The deadline of each move; 0 selects that of a transfer.
+    pub deadline_s: i64,
     /// False if the member is too old to tell where candidates run.
     pub is_complete: bool,
 }
@@ -48,7 +50,7 @@ impl HostElections {
             election.placements.retain(|placement| placement.hosts.iter().any(|host| names.contains(host)));
         }
         elections.retain(|election| !election.placements.is_empty());
-        Ok(HostElections { names: names.to_vec(), elections, is_complete })
+        Ok(HostElections { names: names.to_vec(), elections, deadline_s: 0, is_complete })
     }
 
     pub fn is_empty(&self) -> bool {
@@ -106,6 +108,7 @@ impl HostElections {
             name: name.to_owned(),
             transfer_id: new_id(),
             leave_hosts: self.names.clone(),
+            deadline_s: self.deadline_s,
             requested_by: labels::operator(),
             ..TransferRequest::default()
         };

@@ -13,6 +13,9 @@ use crate::connection::Endpoints;
 use crate::duration;
 use crate::failure::Failure;
 
+/// Bounds of the time that a leader gets to hand over. A short deadline is meant for the instances.
+const MOVE_S: std::ops::RangeInclusive<i64> = 30..=3_600;
+
 const EXAMPLES: &str = "\
 The instance stays drained after the deadline and after a restart, until `tenure undrain`.
 
@@ -26,7 +29,8 @@ if no other can. Unless a service is named, that needs the role tenure:operator 
 write all services and elections.
 
 --wait returns when the host leads nothing, and its instances have had 8s or an explicit --deadline
-to finish their requests. It names the locks and runs that are still held there.
+to finish their requests. It names the locks and runs that are still held there. A leader gets 30s to
+hand over, or a longer --deadline.
 
 Examples:
   tenure drain web web-7 --deadline 2m --reason 'new kernel'
@@ -87,6 +91,9 @@ impl Drain {
             keep: self.keep,
             force: self.force,
             wait: self.wait.then(|| self.deadline.unwrap_or(WAIT_FOR_CLIENTS)),
+            move_deadline_s: self
+                .deadline
+                .map_or(0, |deadline| whole_seconds(deadline).clamp(*MOVE_S.start(), *MOVE_S.end())),
         };
         host_drain.run().await
     }

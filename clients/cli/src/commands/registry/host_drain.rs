@@ -32,6 +32,8 @@ pub(super) struct HostDrain {
     pub with_leaders: bool,
     /// With `--wait`: the time that the instances get to finish their requests.
     pub wait: Option<Duration>,
+    /// The time that each leader gets to hand over, or 0 for that of a transfer.
+    pub move_deadline_s: i64,
 }
 
 impl HostDrain {
@@ -95,7 +97,10 @@ impl HostDrain {
         }
 
         let obstacle = match HostElections::read(&self.client, names).await {
-            Ok(elections) if elections.is_complete => return Ok(Some(elections)),
+            Ok(mut elections) if elections.is_complete => {
+                elections.deadline_s = self.move_deadline_s;
+                return Ok(Some(elections));
+            }
             Ok(_) => "the member's version cannot find the leaders on a host",
             Err(Error::Refused { code: Code::PermissionDenied, .. }) => {
                 "this user may not read all elections"

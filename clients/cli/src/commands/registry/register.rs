@@ -140,7 +140,7 @@ impl Register {
             if let Ok(code @ 1..) = result {
                 let _ = tokio::time::timeout(WITHDRAW_TIMEOUT, instances.report_failure(code)).await;
             }
-            if matches!(result, Ok(0)) && !signals::has_arrived() {
+            if matches!(result, Ok(0)) && crate::child::has_ended_unaided() {
                 instances.finish(|_| true);
             }
             instances.withdraw(|_| true).await

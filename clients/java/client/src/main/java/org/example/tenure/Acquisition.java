@@ -203,14 +203,13 @@ final class Acquisition {
 
     Call call = session.call("/v1/elections/update-candidate", question);
     Limit limit = Limit.until(() -> remaining() == 0).atMost(session.cluster.timeout);
-    Threads.start(
-        () -> {
-          try {
-            session.cluster.send(call, limit);
-          } catch (TenureException e) {
-            Log.debug("cannot answer a transfer in " + claim.subject() + ": " + e.getMessage());
-          }
-        });
+    Threads.start(() -> {
+      try {
+        session.cluster.send(call, limit);
+      } catch (TenureException e) {
+        Log.debug("cannot answer a transfer in " + claim.subject() + ": " + e.getMessage());
+      }
+    });
   }
 
   private void onHandover(String successor) {

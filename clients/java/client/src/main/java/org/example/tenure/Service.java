@@ -114,7 +114,8 @@ public final class Service {
 
   /**
    * Keeps the instance registered while {@code work} runs on this thread. If that throws, the
-   * instance is recorded as failed, unless it was interrupted or cancelled, or the client is closing.
+   * instance is recorded as failed, unless it was interrupted or cancelled, or the client is
+   * closing.
    */
   public <E extends Exception> void run(Work<E> work) throws E, InterruptedException {
     Objects.requireNonNull(work, "work");

@@ -12,9 +12,10 @@ import org.junit.jupiter.api.Test;
 final class HealthCheckTest {
   @Test
   void failureNamesOnlyTheTypeOfAnException() {
-    Callable<Boolean> failing = () -> {
-      throw new IOException("postgres://app:made-up@db");
-    };
+    Callable<Boolean> failing =
+        () -> {
+          throw new IOException("postgres://app:made-up@db");
+        };
     List<String> verdicts = new CopyOnWriteArrayList<>();
 
     new HealthCheck(failing, 0.01).run(Limit.until(() -> !verdicts.isEmpty()), verdicts::add);
