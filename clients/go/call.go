@@ -221,7 +221,7 @@ func (c *Client) attempt(ctx context.Context, call call, kind traffic, bound tim
 		err = &fault{err.Error(), true}
 	}
 	if other, isMismatch := err.(*mismatch); isMismatch {
-		return c.resolveMismatch(ctx, pinned, route, other)
+		return c.resolveMismatch(pinned, route, other)
 	}
 	if err == errStop || isOutage(err) {
 		// These come from a stream's own code, and are no response of the member.

@@ -65,8 +65,10 @@ type Client struct {
 	opening *opening
 	// owned has the function that ends each lease and registration.
 	owned map[context.Context]func(context.Context) error
-	// views has the watch of each service that has a resolver.
-	views map[string]*view
+	// views has the watch of each service that has a resolver, or has had one lately. idleServices has
+	// those without one, the longest unused first.
+	views        map[string]*view
+	idleServices []string
 }
 
 type settings struct {
@@ -177,7 +179,8 @@ func Open(endpoints string, options ...Option) (*Client, error) {
 	context.AfterFunc(c.admitting, pool.watchdog.wake)
 	c.serving, c.endServing = context.WithCancelCause(context.Background())
 	context.AfterFunc(c.serving, pool.watchdog.wake)
-	c.pin.set(0, 0)
+	c.pin.replaced, c.pin.bystanders, c.pin.inquire = map[uint64]bool{}, map[uint64]bool{}, c.inquire
+	c.pin.set(0)
 	c.running.grants = map[mark]*Held{}
 	c.views = map[string]*view{}
 	return c, nil

@@ -6,11 +6,10 @@ package tenure
 import (
 	"context"
 	"fmt"
-	"log/slog"
-	"slices"
 	"strconv"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	etcd "example.org/tenure.git/clients/go/internal/wire/etcd"
 )
@@ -29,8 +28,12 @@ var portableMethods = []string{
 type pin struct {
 	lock    sync.Mutex
 	current *cluster
-	// excluded has the IDs that the client never adopts: those that it has left, and unrelated ones.
-	excluded []uint64
+	// replaced has the clusters that a pinned one has replaced, and bystanders those that have served beside one.
+	replaced, bystanders map[uint64]bool
+	// isWatching is set while rounds of probes look at other clusters.
+	isWatching bool
+	// inquire is called in the background after the first response of each cluster.
+	inquire func(*cluster)
 	// skipped is the ID that the last warning was about.
 	skipped uint64
 }
@@ -41,6 +44,15 @@ type cluster struct {
 	// id is 0 until the first response; revision is the highest one seen. The pin's lock guards both.
 	id       uint64
 	revision int64
+	// The same lock guards the number of responses, the longest TTL of a session, and the error that tells
+	// why no endpoint has been of use for a minute.
+	responses uint64
+	ttl       time.Duration
+	stranded  error
+	// ignorers has the other clusters that have executed a request since this one's last response.
+	ignorers map[*member]*mismatch
+	// Until refilledAt, instances may not have followed from an unrelated cluster yet.
+	refilledAt moment
 	// text caches the ID for demand, under the same lock.
 	text string
 	// token is nil while a login is due, and authDisabled if the cluster has no authentication.
@@ -57,19 +69,18 @@ type cluster struct {
 
 // mismatch reports that a member is not in the pinned cluster.
 type mismatch struct {
-	id       uint64
-	revision int64
+	id uint64
 	// executed is set if the member did not refuse the request. etcd ignores the ID in it.
 	executed bool
-	// lacksDescent is set if a refusal does not say that its cluster was recovered from the pinned one.
-	lacksDescent bool
+	// isSuccessor is set if a refusal says that its cluster replaces the pinned one.
+	isSuccessor bool
 }
 
 func (m *mismatch) Error() string { return fmt.Sprintf("the member is in cluster %x", m.id) }
 
 // set starts the period of a cluster ID. The lock must be held.
-func (p *pin) set(id uint64, revision int64) {
-	p.current = &cluster{pin: p, id: id, revision: revision}
+func (p *pin) set(id uint64) {
+	p.current = &cluster{pin: p, id: id, ignorers: map[*member]*mismatch{}}
 	p.current.life, p.current.endLife = context.WithCancelCause(context.Background())
 }
 
@@ -117,76 +128,37 @@ func (k *cluster) accept(response any) error {
 	k.pin.lock.Lock()
 	defer k.pin.lock.Unlock()
 	if k != k.pin.current || id != 0 && k.id != 0 && id != k.id {
-		return &mismatch{id: id, revision: header.GetRevision(), executed: true}
+		return &mismatch{id: id, executed: true}
 	}
 	if id != 0 {
-		k.id, k.revision = id, max(k.revision, header.GetRevision())
+		k.id, k.revision, k.stranded = id, max(k.revision, header.GetRevision()), nil
+		clear(k.ignorers)
+		if k.responses++; k.responses == 1 {
+			go k.pin.inquire(k)
+		}
 	}
 	return nil
 }
 
-// compare reports whether another cluster is still to be judged, and whether it can then be adopted. The
-// pin's lock must be held.
-func (k *cluster) compare(other *mismatch) (isNew, canSucceed bool) {
-	isNew = k == k.pin.current && other.id != 0 && other.id != k.id && !slices.Contains(k.pin.excluded, other.id)
-	return isNew, isNew && other.revision >= k.revision
+// recordSession notes the TTL of a new session.
+func (k *cluster) recordSession(ttl time.Duration) {
+	k.pin.lock.Lock()
+	defer k.pin.lock.Unlock()
+	k.ttl = max(k.ttl, ttl)
 }
 
-// resolveMismatch adopts a member's cluster if it can be the successor of the pinned one, and
-// otherwise skips the member. It returns the fault of the attempt.
-func (c *Client) resolveMismatch(ctx context.Context, pinned *cluster, route *route, other *mismatch) error {
-	route.isSuspect.Store(true)
-	c.pin.lock.Lock()
-	isNew, canSucceed := pinned.compare(other)
-	c.pin.lock.Unlock()
-
-	// The decision outlasts the attempt, or a client with short timeouts would never follow a recovery.
-	decided := make(chan struct{})
-	if isNew {
-		go func() {
-			defer close(decided)
-			if c.readyMember(pinned, route.member) != nil {
-				c.noteBystander(pinned, other)
-			} else {
-				c.adopt(pinned, other)
-			}
-		}()
-	}
-	isPending := canSucceed && !await(ctx, decided, forever)
-
-	c.pin.lock.Lock()
-	defer c.pin.lock.Unlock()
-	if pinned != c.pin.current {
-		return &fault{pinned.change.Error(), other.executed}
-	}
-
-	c.pool.leave(route, route.since.elapsed() >= redialInterval)
-	text := fmt.Sprintf("%s is in cluster %x at revision %d, but this client uses cluster %x and has seen revision %d",
-		route.address, other.id, other.revision, pinned.id, pinned.revision)
-	if isPending {
-		return &fault{text, other.executed}
-	}
-
-	text += "; restart the application if the change is intended, or else check the endpoints or restore the data"
-	if c.pin.skipped != other.id {
-		c.pin.skipped = other.id
-		c.log(slog.LevelWarn, "endpoint skipped", "error", text)
-	}
-	return &unusable{&fault{text, other.executed}, route.member, ErrClusterChanged}
+// strandedError returns the error that ends loops, once no endpoint has been of use for a minute.
+func (p *pin) strandedError() error {
+	p.lock.Lock()
+	defer p.lock.Unlock()
+	return p.current.stranded
 }
 
-// adopt pins another cluster, if that can still be the successor of the pinned one.
-func (c *Client) adopt(pinned *cluster, other *mismatch) {
-	c.pin.lock.Lock()
-	defer c.pin.lock.Unlock()
-	// The probes of a closed client fail, whether or not its cluster serves.
-	if _, canSucceed := pinned.compare(other); !canSucceed || c.pool.isClosed() {
-		return
+// recordBystanders notes clusters that have responded while the pinned one served.
+func (p *pin) recordBystanders(ids ...uint64) {
+	p.lock.Lock()
+	defer p.lock.Unlock()
+	for _, id := range ids {
+		p.bystanders[id] = true
 	}
-
-	pinned.change = fmt.Errorf("%w from %x to %x", ErrClusterChanged, pinned.id, other.id)
-	pinned.endLife(&LostError{pinned.change.Error()})
-	c.pin.excluded = append(c.pin.excluded, pinned.id)
-	c.pin.set(other.id, other.revision)
-	c.log(slog.LevelWarn, "sessions and watches have ended", "error", pinned.change)
 }

@@ -29,24 +29,15 @@ import (
 func withoutClusterID(ctx context.Context) context.Context {
 	entries, _ := metadata.FromOutgoingContext(ctx)
 	entries.Delete("tenure-cluster-id")
-	// A server that ignores the ID does not know this either.
-	entries.Delete("tenure-reached")
 	return metadata.NewOutgoingContext(ctx, entries)
 }
 
-// bothServers runs a test with a server that refuses requests for another cluster, and with one that
-// executes them, as etcd does. The error is the outcome of such a write.
-func bothServers(t *testing.T, test func(t *testing.T, outcome error, options ...tenure.Option)) {
-	t.Run("refusing", func(t *testing.T) { test(t, tenure.ErrUnavailable) })
-	t.Run("ignoring", func(t *testing.T) {
-		calls := intercept("", func(call exchange) error { return call.send(withoutClusterID(call.ctx)) })
-		streams := grpc.WithChainStreamInterceptor(func(
-			ctx context.Context, description *grpc.StreamDesc, connection *grpc.ClientConn, method string, open grpc.Streamer, options ...grpc.CallOption,
-		) (grpc.ClientStream, error) {
-			return open(withoutClusterID(ctx), description, connection, method, options...)
-		})
-		test(t, tenure.ErrUnknown, calls, tenure.Dialing(streams))
-	})
+// likeEtcd makes a server ignore the cluster ID, and lack the method of probes.
+func likeEtcd() []tenure.Option {
+	return []tenure.Option{
+		intercept("/Probe", func(exchange) error { return status.Error(codes.Unimplemented, "unknown service") }),
+		intercept("", func(call exchange) error { return call.send(withoutClusterID(call.ctx)) }),
+	}
 }
 
 // restore replaces the server's data with the file backup.
@@ -81,19 +72,14 @@ func clusterID(t *testing.T, s *server) (id string) {
 
 // acrossRestore runs a test with a server whose backup is empty, so that a restore waits for no TTL.
 func acrossRestore(t *testing.T, test func(t *testing.T, server *server, db *tenure.Client, isLost func(error))) {
-	bothServers(t, func(t *testing.T, outcome error, options ...tenure.Option) {
-		server := start(t)
-		server.cli("snapshot", "save", "backup")
-		db, _ := connectMultiplexed(t, server.endpoint, options...)
+	server := start(t)
+	server.cli("snapshot", "save", "backup")
+	db, _ := connectMultiplexed(t, server.endpoint)
 
-		test(t, server, db, func(err error) {
-			t.Helper()
-			mentions(t, err, "lost")
-			// A server that ignores the ID may first report that it lacks the session, without a header.
-			if outcome == tenure.ErrUnavailable {
-				is(t, err, tenure.ErrClusterChanged)
-			}
-		})
+	test(t, server, db, func(err error) {
+		t.Helper()
+		mentions(t, err, "lost")
+		is(t, err, tenure.ErrClusterChanged)
 	})
 }
 
@@ -161,140 +147,130 @@ func TestRestoreReplacesATermAndItsObserverFollows(t *testing.T) {
 }
 
 func TestGrantInTheBackupIsLostAndNotUsedAgain(t *testing.T) {
-	bothServers(t, func(t *testing.T, _ error, options ...tenure.Option) {
-		server := start(t)
-		// The first read has to outlast the server's start and its wait for one TTL.
-		db := connect(t, server.endpoint, append(options, tenure.TTL(5*time.Second), tenure.Timeout(patience))...)
-		// With a wait limit, a waiter replaces a session that a slow machine has let expire.
-		lock := db.Lock("job", tenure.Wait(patience))
-		held := acquire(t, lock)
-		server.cli("snapshot", "save", "backup")
+	server := start(t)
+	// The first read has to outlast the server's start and its wait for one TTL.
+	db := connect(t, server.endpoint, tenure.TTL(5*time.Second), tenure.Timeout(patience))
+	// With a wait limit, a waiter replaces a session that a slow machine has let expire.
+	lock := db.Lock("job", tenure.Wait(patience))
+	held := acquire(t, lock)
+	server.cli("snapshot", "save", "backup")
 
-		server.restore()
+	server.restore()
 
-		// The deadline may pass while the server waits, so the reason for the loss is open.
-		valueOf(t, db, "k")
-		mentions(t, held.Check(), "lost")
-		_, err := held.KV().Put(t.Context(), "k", "stale")
-		is(t, err, tenure.ErrStale)
-		equal(t, valueOf(t, db, "k"), "")
-		equal(t, acquire(t, lock).Token() > held.Token(), true)
-	})
+	// The deadline may pass while the server waits, so the reason for the loss is open.
+	valueOf(t, db, "k")
+	mentions(t, held.Check(), "lost")
+	_, err := held.KV().Put(t.Context(), "k", "stale")
+	is(t, err, tenure.ErrStale)
+	equal(t, valueOf(t, db, "k"), "")
+	equal(t, acquire(t, lock).Token() > held.Token(), true)
 }
 
 func TestFirstWriteAfterARestoreFailsAndFirstReadIsRepeated(t *testing.T) {
-	bothServers(t, func(t *testing.T, outcome error, options ...tenure.Option) {
-		server := start(t)
-		writer, reader := connect(t, server.endpoint, options...), connect(t, server.endpoint, options...)
-		put(t, writer, "k", "saved")
-		server.cli("snapshot", "save", "backup")
-		put(t, reader, "k", "lost")
+	server := start(t)
+	writer, reader := connect(t, server.endpoint), connect(t, server.endpoint)
+	put(t, writer, "k", "saved")
+	server.cli("snapshot", "save", "backup")
+	put(t, reader, "k", "lost")
 
-		server.restore()
+	server.restore()
 
-		equal(t, valueOf(t, reader, "k"), "saved")
-		revision, err := writer.KV().Put(t.Context(), "k", "first")
-		is(t, err, tenure.ErrClusterChanged)
-		is(t, err, outcome)
-		equal(t, revision, 0)
-		equal(t, valueOf(t, reader, "k") == "first", outcome == tenure.ErrUnknown)
-		put(t, writer, "k", "second")
-	})
+	equal(t, valueOf(t, reader, "k"), "saved")
+	revision, err := writer.KV().Put(t.Context(), "k", "first")
+	is(t, err, tenure.ErrClusterChanged)
+	is(t, err, tenure.ErrUnavailable)
+	equal(t, revision, 0)
+	equal(t, valueOf(t, reader, "k"), "saved")
+	put(t, writer, "k", "second")
 }
 
 func TestRestoreRenewsRegistrationsAndResolvers(t *testing.T) {
-	bothServers(t, func(t *testing.T, _ error, options ...tenure.Option) {
-		ctx, server := t.Context(), start(t)
-		db := connect(t, server.endpoint, options...)
-		register := func(id string, port int) *tenure.Registered {
-			instance, err := db.Register(ctx, tenure.Instance{Service: "web", ID: id, Port: port, TTL: time.Hour})
-			must(t, err)
-			return instance
-		}
-		earlier, drained := register("restarted", 1), register("drained", 2)
-		server.cli("snapshot", "save", "backup")
-		must(t, earlier.Deregister(ctx))
-		register("restarted", 3)
-		register("unsaved", 4)
-		must(t, drained.Drain(ctx, 0))
-		resolver, err := db.Resolve(ctx, "web")
+	ctx, server := t.Context(), start(t)
+	db := connect(t, server.endpoint)
+	register := func(id string, port int) *tenure.Registered {
+		instance, err := db.Register(ctx, tenure.Instance{Service: "web", ID: id, Port: port, TTL: time.Hour})
 		must(t, err)
+		return instance
+	}
+	earlier, drained := register("restarted", 1), register("drained", 2)
+	server.cli("snapshot", "save", "backup")
+	must(t, earlier.Deregister(ctx))
+	register("restarted", 3)
+	register("unsaved", 4)
+	must(t, drained.Drain(ctx, 0))
+	resolver, err := db.Resolve(ctx, "web")
+	must(t, err)
 
-		server.restore()
+	server.restore()
 
-		register("added", 5)
-		eventually(t, "the instances are those of before, and the new one", func() bool {
-			var ports []int
-			for _, instance := range resolver.All() {
-				ports = append(ports, instance.Port)
-			}
-			return fmt.Sprint(ports) == "[5 3 4]"
-		})
+	register("added", 5)
+	eventually(t, "the instances are those of before, and the new one", func() bool {
+		var ports []int
+		for _, instance := range resolver.All() {
+			ports = append(ports, instance.Port)
+		}
+		return fmt.Sprint(ports) == "[5 3 4]"
 	})
 }
 
 func TestRestoreDropsTheLogin(t *testing.T) {
-	bothServers(t, func(t *testing.T, _ error, options ...tenure.Option) {
-		server := start(t, "--bcrypt-cost=4")
-		server.cli("user", "add", "root:example", "--role", "root")
-		server.cli("auth", "enable")
+	server := start(t, "--bcrypt-cost=4")
+	server.cli("user", "add", "root:example", "--role", "root")
+	server.cli("auth", "enable")
 
-		// The server refuses the old token anyway, so only the requests show that the client drops it.
-		tokens := map[string]string{}
-		spy := intercept("/Range", func(call exchange) error {
-			entries, _ := metadata.FromOutgoingContext(call.ctx)
-			id, token := fmt.Sprint(entries["tenure-cluster-id"]), fmt.Sprint(entries["authorization"])
-			tokens[token] = cmp.Or(tokens[token], id)
-			equal(t, id, tokens[token])
-			return call.pass()
-		})
-		db := connect(t, server.endpoint, append([]tenure.Option{spy, tenure.User("root", "example")}, options...)...)
-		put(t, db, "k", "saved")
-		server.cli("--user=root:example", "snapshot", "save", "backup")
-		put(t, db, "k", "lost")
-		equal(t, valueOf(t, db, "k"), "lost")
-
-		server.restore("--bcrypt-cost=4")
-
-		equal(t, valueOf(t, db, "k"), "saved")
-		equal(t, len(tokens), 2)
+	// The server refuses the old token anyway, so only the requests show that the client drops it.
+	tokens := map[string]string{}
+	spy := intercept("/Range", func(call exchange) error {
+		entries, _ := metadata.FromOutgoingContext(call.ctx)
+		id, token := fmt.Sprint(entries["tenure-cluster-id"]), fmt.Sprint(entries["authorization"])
+		tokens[token] = cmp.Or(tokens[token], id)
+		equal(t, id, tokens[token])
+		return call.pass()
 	})
+	db := connect(t, server.endpoint, spy, tenure.User("root", "example"))
+	put(t, db, "k", "saved")
+	server.cli("--user=root:example", "snapshot", "save", "backup")
+	put(t, db, "k", "lost")
+	equal(t, valueOf(t, db, "k"), "lost")
+
+	server.restore("--bcrypt-cost=4")
+
+	equal(t, valueOf(t, db, "k"), "saved")
+	equal(t, len(tokens), 2)
 }
 
-func TestClusterWithALowerRevisionIsSkipped(t *testing.T) {
-	bothServers(t, func(t *testing.T, outcome error, options ...tenure.Option) {
-		ctx, own, other := t.Context(), start(t), start(t)
-		ownID, otherID := clusterID(t, own), clusterID(t, other)
-		other.kill()
-		db := connect(t, own.endpoint+","+other.endpoint, append(options, tenure.Timeout(2*time.Second))...)
-		held := acquire(t, db.Lock("job"))
-		other.run("http")
-		equal(t, clusterID(t, other), otherID)
-		changes, _ := collect(db.KV().Watch(ctx, "k", 0))
+func TestOtherClusterIsSkippedWhileAnEndpointIsSilent(t *testing.T) {
+	ctx, own, other := t.Context(), start(t), start(t)
+	ownID, otherID := clusterID(t, own), clusterID(t, other)
+	other.kill()
+	db := connect(t, own.endpoint+","+other.endpoint, tenure.Timeout(2*time.Second))
+	held := acquire(t, db.Lock("job"))
+	other.run("http")
+	equal(t, clusterID(t, other), otherID)
+	changes, _ := collect(db.KV().Watch(ctx, "k", 0))
 
-		own.kill()
-		// A call has an unknown outcome if it is sent before the client notices the closed connection.
-		var err error
-		eventually(t, "a call fails with "+outcome.Error(), func() bool {
-			if _, err = db.KV().Get(ctx, "k"); !errors.Is(err, outcome) {
-				is(t, err, tenure.ErrUnknown)
-			}
-			return errors.Is(err, outcome)
-		})
-		for _, text := range []string{ownID, otherID, "restart the application"} {
-			mentions(t, err, text)
+	own.kill()
+	// A call has an unknown outcome if it is sent before the client notices the closed connection.
+	var err error
+	eventually(t, "a call is refused", func() bool {
+		if _, err = db.KV().Get(ctx, "k"); !errors.Is(err, tenure.ErrUnavailable) {
+			is(t, err, tenure.ErrUnknown)
 		}
-
-		own.run("http")
-		eventually(t, "the cluster is back", func() bool { _, err := db.KV().Get(ctx, "k"); return err == nil })
-		must(t, held.Check())
-		revision := put(t, connect(t, own.endpoint), "k", "v")
-		equal(t, next(t, changes).Revision, revision)
+		return errors.Is(err, tenure.ErrUnavailable)
 	})
+	for _, text := range []string{ownID, otherID} {
+		mentions(t, err, text)
+	}
+
+	own.run("http")
+	eventually(t, "the cluster is back", func() bool { _, err := db.KV().Get(ctx, "k"); return err == nil })
+	must(t, held.Check())
+	revision := put(t, connect(t, own.endpoint), "k", "v")
+	equal(t, next(t, changes).Revision, revision)
 }
 
-func TestRecreatedServerIsReportedUntilItIsAhead(t *testing.T) {
-	const advice = "restore the data"
+func TestCallsFailUntilTheClientFollowsARecreatedServer(t *testing.T) {
+	const advice = "for one TTL"
 	ctx, server, log := t.Context(), start(t), make(lines, 1000)
 	db := connect(t, server.endpoint, tenure.TTL(10*time.Second), tenure.Logger(slog.New(slog.NewTextHandler(log, nil))))
 	held := acquire(t, db.Lock("job"))
@@ -303,7 +279,6 @@ func TestRecreatedServerIsReportedUntilItIsAhead(t *testing.T) {
 	terms := make(chan *tenure.Term, 2)
 	background(func() error { return db.Election("e").Run(ctx, tenure.Candidate{}, untilCancelled(terms)) })
 	former := next(t, terms)
-	_, observing := collect(db.Election("e").Observe(ctx))
 	_, watching := collect(db.KV().Watch(ctx, "k", 0))
 	_, err := db.Register(ctx, tenure.Instance{Service: "web", TTL: 3 * time.Second})
 	must(t, err)
@@ -313,7 +288,7 @@ func TestRecreatedServerIsReportedUntilItIsAhead(t *testing.T) {
 	server.run("http", "--initial-cluster-token=recreated")
 
 	_, reading := db.KV().Get(ctx, "k")
-	for _, err := range []error{reading, next(t, waiter), next(t, observing), next(t, watching)} {
+	for _, err := range []error{reading, next(t, waiter), next(t, watching)} {
 		mentions(t, err, advice)
 	}
 	eventually(t, "the lock is lost", func() bool { return held.Check() != nil })
@@ -322,45 +297,52 @@ func TestRecreatedServerIsReportedUntilItIsAhead(t *testing.T) {
 		return strings.Contains(line, "standing again") && strings.Contains(line, advice)
 	})
 
-	server.post("/v1/raise-revision", `{"above": "2000000000000000"}`)
 	equal(t, next(t, terms).Token() > former.Token(), true)
 	resolver, err := db.Resolve(ctx, "web")
 	must(t, err)
 	eventually(t, "the instance is registered again", func() bool { return len(resolver.All()) == 1 })
 }
 
-func TestClientNeverReturnsToAClusterThatItLeft(t *testing.T) {
-	bothServers(t, func(t *testing.T, _ error, options ...tenure.Option) {
-		ctx, server := t.Context(), start(t)
-		db := connect(t, server.endpoint, options...)
-		valueOf(t, db, "k")
-		server.cli("snapshot", "save", "backup")
-		server.kill()
-		data, aside := server.data(), filepath.Join(server.directory, "aside")
-		must(t, os.Rename(data, aside))
-		server.restore()
-		events, observing := collect(db.Election("e").Observe(ctx))
-		next(t, events)
-		_, watching := collect(db.KV().Watch(ctx, "k", 0))
+func TestClientNeverReturnsToAReplacedCluster(t *testing.T) {
+	ctx, server := t.Context(), start(t)
+	db := connect(t, server.endpoint)
+	valueOf(t, db, "k")
+	server.cli("snapshot", "save", "backup")
+	server.kill()
+	data, aside := server.data(), filepath.Join(server.directory, "aside")
+	must(t, os.Rename(data, aside))
+	server.restore()
+	events, _ := collect(db.Election("e").Observe(ctx))
+	next(t, events)
+	_, watching := collect(db.KV().Watch(ctx, "k", 0))
 
-		// The first cluster returns, and overtakes the second before the client can reach it.
-		server.kill()
-		must(t, os.RemoveAll(data))
-		must(t, os.Rename(aside, data))
-		endpoint := server.endpoint
-		server.endpoint = server.freeAddress()
-		server.run("http")
-		valueOf(t, connect(t, server.endpoint), "k")
-		server.post("/v1/raise-revision", `{"above": "2000000000000000"}`)
-		server.kill()
-		server.endpoint = endpoint
-		server.run("http")
+	server.kill()
+	must(t, os.RemoveAll(data))
+	must(t, os.Rename(aside, data))
+	server.run("http")
 
-		_, reading := db.KV().Get(ctx, "k")
-		for _, err := range []error{reading, next(t, observing), next(t, watching)} {
-			is(t, err, tenure.ErrClusterChanged)
-			mentions(t, err, "restart the application")
-		}
+	_, reading := db.KV().Get(ctx, "k")
+	for _, err := range []error{reading, next(t, watching)} {
+		is(t, err, tenure.ErrClusterChanged)
+		mentions(t, err, "which was replaced")
+	}
+}
+
+func TestServerThatIgnoresTheIDIsFollowedAfterOneTTL(t *testing.T) {
+	server := start(t)
+	db := connect(t, server.endpoint, append(likeEtcd(), tenure.TTL(2*time.Second))...)
+	must(t, db.Lock("job", tenure.Wait(patience)).Do(t.Context(), nothing))
+
+	server.kill()
+	must(t, os.RemoveAll(server.data()))
+	server.run("http", "--initial-cluster-token=recreated")
+	_, err := db.KV().Put(t.Context(), "k", "executed")
+	is(t, err, tenure.ErrClusterChanged)
+	is(t, err, tenure.ErrUnknown)
+
+	eventually(t, "the client has followed", func() bool {
+		pair, err := db.KV().Get(t.Context(), "k")
+		return err == nil && string(pair.Value) == "executed"
 	})
 }
 
@@ -368,6 +350,9 @@ func TestListStartsAgainInAnotherCluster(t *testing.T) {
 	var pages atomic.Uint64
 	db := connect(t, tenuretest.New(t).Endpoint(), intercept("/Range", func(call exchange) error {
 		page, out := pages.Add(1), call.out.(*etcd.RangeResponse)
+		if page == 2 {
+			return (&split{isSuccessor: true}).refusal()
+		}
 		out.Header = &etcd.ResponseHeader{ClusterId: min(page, 2), Revision: int64(min(page, 2))}
 		out.Kvs, out.More = []*etcd.KeyValue{{Key: fmt.Append(nil, "in ", min(page, 2))}}, page == 1
 		return nil
@@ -418,7 +403,7 @@ func TestMultiplexedCallIsRefusedByAnotherCluster(t *testing.T) {
 
 	is(t, err, tenure.ErrClusterChanged)
 	is(t, err, tenure.ErrUnavailable)
-	mentions(t, err, "is in cluster "+clusterID(t, server))
+	mentions(t, err, "found cluster "+clusterID(t, server))
 	equal(t, spy.responses.Load() > responses, true)
 }
 
@@ -428,15 +413,15 @@ func TestWatchOfARunningClusterEndsWhenTheClientLeavesIt(t *testing.T) {
 		if !moved.Load() {
 			return call.pass()
 		}
-		call.out.(*etcd.RangeResponse).Header = &etcd.ResponseHeader{ClusterId: 1, Revision: 1000}
-		return nil
+		return (&split{isSuccessor: true}).refusal()
 	}))
 	changes, watching := collect(db.KV().Watch(t.Context(), "k", 0))
 	put(t, db, "k", "v")
 	next(t, changes)
 
 	moved.Store(true)
-	valueOf(t, db, "k")
+	_, err := db.KV().Get(t.Context(), "k")
+	is(t, err, tenure.ErrClusterChanged)
 
 	is(t, next(t, watching), tenure.ErrCompacted)
 }

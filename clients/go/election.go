@@ -27,9 +27,12 @@ type Candidate struct {
 	// ID is unique among the candidates; a random one if it is empty.
 	ID string
 	// Value is published when the candidate is elected, such as its address.
-	Value    string
-	Priority int32
-	Rank     int64
+	Value string
+	// RetryFailed makes Run stand again after a pause if lead returns an error. The term is still recorded
+	// as failed.
+	RetryFailed bool
+	Priority    int32
+	Rank        int64
 	// Labels must include those that the election's policy requires.
 	Labels map[string]string
 	// LiveRank replaces Rank. It is called before each candidacy, and while the candidate waits: every

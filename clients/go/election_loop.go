@@ -25,7 +25,8 @@ const (
 // second, it pauses for up to a second.
 //
 // To stop it, cancel the context. An error of lead also ends it, unless that is a LostError, or follows a
-// loss or a request to stop or hand over. The process is then no candidate, so it should exit or call Run again.
+// loss or a request to stop or hand over. The process is then no candidate, so it should exit, unless the
+// candidate has RetryFailed.
 func (e *Election) Run(ctx context.Context, candidate Candidate, lead func(context.Context, *Term) error) error {
 	err := e.run(ctx, candidate, lead)
 	if ctx.Err() == nil && e.client.admitting.Err() == nil {
@@ -48,7 +49,7 @@ func (e *Election) run(ctx context.Context, candidate Candidate, lead func(conte
 		err = term.lead(ctx, lead)
 		hasFailed := term.failure != "" && !term.wasLost()
 		switch {
-		case hasFailed && !isLost(err), err != nil && errors.Is(err, ctx.Err()):
+		case hasFailed && !isLost(err) && !candidate.RetryFailed, err != nil && errors.Is(err, ctx.Err()):
 			return err
 		case hasFailed:
 			e.client.log(slog.LevelWarn, "the leader's work failed; standing again", "name", e.name, "error", err)
@@ -79,6 +80,9 @@ func (e *Election) winEventually(ctx context.Context, candidate Candidate, rank 
 		term, err := e.win(ctx, candidate, rank, giveUp, true)
 		if err == nil || errors.Is(err, ErrClosed) || e.client.isMisconfigured(err) || giveUp.until() == 0 {
 			return term, err
+		}
+		if stranded := e.client.pin.strandedError(); stranded != nil {
+			return nil, stranded
 		}
 
 		switch {

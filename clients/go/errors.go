@@ -37,8 +37,7 @@ var (
 	ErrTLS = errors.New("TLS handshake failed")
 	// ErrClusterChanged: the members have another cluster ID than before, as after a restore. The error
 	// also matches ErrUnavailable, ErrUnknown, ErrStale or ErrCompacted, or is a LostError. Later calls
-	// go to the new cluster, unless its revision is lower, the client has left it before, the client's own
-	// cluster still serves, or the new one has run beside it without having been recovered from it.
+	// go to a recovered cluster at once, and to most others after one TTL.
 	ErrClusterChanged = errors.New("the cluster ID changed")
 )
 
@@ -141,8 +140,7 @@ func errorOf(err error) error {
 	if reason == "CLUSTER_CHANGED" {
 		// An invalid number becomes 0, and the member is skipped.
 		id, _ := strconv.ParseUint(info.GetMetadata()["cluster_id"], 16, 64)
-		revision, _ := strconv.ParseInt(info.GetMetadata()["revision"], 10, 64)
-		return &mismatch{id: id, revision: revision, lacksDescent: info.GetMetadata()["successor"] == ""}
+		return &mismatch{id: id, isSuccessor: info.GetMetadata()["successor"] != ""}
 	}
 
 	switch hint := hintOf(err); hint.retry {

@@ -5,7 +5,6 @@ import (
 	"net"
 	"net/http"
 	"net/url"
-	"slices"
 	"time"
 
 	wire "example.org/tenure.git/clients/go/internal/wire/tenure"
@@ -78,7 +77,7 @@ func MakeComparisonDue(c *Client) {
 func IsUnrelated(c *Client, id uint64) bool {
 	c.pin.lock.Lock()
 	defer c.pin.lock.Unlock()
-	return slices.Contains(c.pin.excluded, id)
+	return c.pin.objection(id, false) != ""
 }
 
 // HasSuspect reports whether the next request for a grant checks an address first.

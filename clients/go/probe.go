@@ -45,6 +45,12 @@ func (c *Client) probe(ctx context.Context, m *member) (*wire.ProbeResponse, err
 	if _, isForeign := errorOf(err).(*mismatch); isForeign {
 		m.isSuspect.Store(true)
 	}
+
+	c.pin.lock.Lock()
+	defer c.pin.lock.Unlock()
+	for _, id := range out.GetReplaces() {
+		c.pin.replaced[id] = true
+	}
 	return out, err
 }
 

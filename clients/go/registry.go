@@ -20,6 +20,9 @@ import (
 // ttlDefault is the interval between heartbeats times three, until the server gives another one.
 const ttlDefault = 15 * time.Second
 
+// shutdownDelayDefault is how long a leaving instance keeps its port open, if the server has not told that.
+const shutdownDelayDefault = 8 * time.Second
+
 // Health is the health of an instance.
 type Health int32
 
@@ -44,6 +47,8 @@ type Instance struct {
 	Version string
 	// Weight is the share of the traffic relative to other instances; 0 stands for 100.
 	Weight uint32
+	// Standby gives the instance the weight 0, so that it receives traffic only if all others have that too.
+	Standby bool
 	// TTL is how long the instance counts as alive after a heartbeat, rounded up to whole seconds;
 	// 0: what the service says.
 	TTL time.Duration
@@ -79,6 +84,10 @@ type Registered struct {
 	reported string
 	// mayBeAnothers: the instance is not registered yet, and another process may have its ID.
 	mayBeAnothers atomic.Bool
+	// shutdownDelayS is 0 until the server has told it.
+	shutdownDelayS atomic.Int64
+	// err is set before replaced is closed.
+	err error
 }
 
 // Register registers an instance of a service, and keeps it registered. In an outage that outlasts the
@@ -105,7 +114,10 @@ func (c *Client) Register(ctx context.Context, instance Instance) (*Registered, 
 	if machine := processLabels()["host"]; instance.Host == "" || isLocal(instance.Host, machine) {
 		registration.Machine = machine
 	}
-	if instance.Weight != 0 {
+	if instance.Standby && instance.Weight != 0 {
+		return nil, fmt.Errorf("an instance with Standby has the weight 0, got %d", instance.Weight)
+	}
+	if instance.Weight != 0 || instance.Standby {
 		registration.Weight = new(instance.Weight)
 	}
 	beating, stop := context.WithCancel(context.Background())
@@ -126,7 +138,7 @@ func (c *Client) Register(ctx context.Context, instance Instance) (*Registered, 
 		err = nil
 	}
 	if err == nil {
-		err = c.own(beating, r.leave)
+		err = c.own(beating, r.close)
 		if err != nil {
 			// Without this, the instance would receive traffic until its TTL has passed.
 			_ = r.Deregister(ctx)
@@ -170,13 +182,15 @@ func (r *Registered) registerLater(ctx context.Context, takeover bool) time.Dura
 	defer cancel()
 
 	var pauses backoff
-	for sleep(ctx, pauses.pause()) {
+	for r.err == nil && sleep(ctx, pauses.pause()) {
 		ttl, err := r.registerFirst(ctx, takeover)
 		if err == nil {
 			r.mayBeAnothers.Store(false)
 			return ttl
 		}
-		if ctx.Err() == nil {
+		if stranded := r.client.pin.strandedError(); stranded != nil {
+			r.end(stranded)
+		} else if ctx.Err() == nil {
 			r.report(err)
 		}
 	}
@@ -307,8 +321,42 @@ func refusalOfChange(in *wire.SetInstanceRequest, out *wire.SetInstanceResponse)
 	return &RefusedError{codes.FailedPrecondition, out.GetOutcome().String(), text}
 }
 
-// Replaced is closed when another process has taken the ID. This one then sends nothing more.
+// Replaced is closed when the registration has ended with an error, as after a takeover of its ID. It then
+// sends nothing more.
 func (r *Registered) Replaced() <-chan struct{} { return r.replaced }
+
+// Err returns that error: a LostError, or ErrClusterChanged if the endpoints lead only to a wrong cluster.
+func (r *Registered) Err() error {
+	if !isClosed(r.replaced) {
+		return nil
+	}
+	return r.err
+}
+
+// end stops the heartbeats and checks, and tells the application why.
+func (r *Registered) end(err error) {
+	r.client.log(slog.LevelWarn, "instance no longer registered",
+		"service", r.registration.GetService(), "id", r.registration.GetId(), "error", err)
+	r.stop()
+	r.err = err
+	close(r.replaced)
+}
+
+// Leave removes the instance, and waits until callers have noticed. The cluster says how long that takes.
+// Close the instance's port afterwards.
+func (r *Registered) Leave(ctx context.Context) error {
+	if err := r.Deregister(ctx); err != nil {
+		return err
+	}
+	sleep(ctx, cmp.Or(time.Duration(r.shutdownDelayS.Load())*time.Second, shutdownDelayDefault))
+	return context.Cause(ctx)
+}
+
+func (r *Registered) noteShutdownDelay(seconds int64) {
+	if seconds > 0 {
+		r.shutdownDelayS.Store(seconds)
+	}
+}
 
 // Deregister removes the instance at once. If a panic runs a deferred call, the instance is recorded as failed.
 func (r *Registered) Deregister(ctx context.Context) error {
@@ -324,14 +372,15 @@ func (r *Registered) Deregister(ctx context.Context) error {
 	if r.client.hasPanicked.Load() || r.client.admitting.Err() == nil && isPanicking() {
 		in.Failure = "the work panicked"
 	}
-	return r.client.do(ctx, call{
-		method: "/tenure.v1.Registry/Deregister", in: in, out: &wire.DeregisterResponse{}, cleanup: true,
-	})
+	out := &wire.DeregisterResponse{}
+	err := r.client.do(ctx, call{method: "/tenure.v1.Registry/Deregister", in: in, out: out, cleanup: true})
+	r.noteShutdownDelay(out.GetShutdownDelayS())
+	return err
 }
 
-// leave deregisters the instance of a client that is being closed. Under Shutdown, it stays registered and
+// close deregisters the instance of a client that is being closed. Under Shutdown, it stays registered and
 // drained for as long as work runs.
-func (r *Registered) leave(ctx context.Context) error {
+func (r *Registered) close(ctx context.Context) error {
 	if serving := r.client.serving; r.client.isGraceful.Load() && !r.client.hasPanicked.Load() {
 		in := &wire.SetInstanceRequest{Change: &wire.SetInstanceRequest_Drain{Drain: &wire.Drain{}}, Force: true}
 		err := despiteOutage(serving, func() error { return r.set(serving, in) })
@@ -360,6 +409,7 @@ func (r *Registered) register(ctx context.Context, takeover bool) (*wire.Registe
 	var attempts trace
 	err := r.client.do(ctx, call{method: "/tenure.v1.Registry/Register", in: in, out: out, trace: &attempts})
 
+	r.noteShutdownDelay(out.GetShutdownDelayS())
 	// After a change of cluster, only a takeover settles the registration.
 	if err == nil && (takeover || r.cluster == nil) {
 		r.cluster = attempts.cluster
@@ -389,6 +439,10 @@ func (r *Registered) beat(ctx context.Context, ttl time.Duration) {
 		if ctx.Err() != nil {
 			return
 		}
+		if stranded := r.client.pin.strandedError(); stranded != nil || isLost(err) {
+			r.end(cmp.Or(stranded, err))
+			return
+		}
 		if err != nil {
 			_, isFault := errors.AsType[*fault](err)
 			if !isFault || alive.elapsed() > ttl {
@@ -405,9 +459,7 @@ func (r *Registered) beat(ctx context.Context, ttl time.Duration) {
 		pauses.reset()
 		alive, r.reported = next, ""
 		if result.GetOutcome() == wire.HeartbeatResult_SUPERSEDED {
-			r.client.log(slog.LevelWarn, "instance replaced", "service", r.registration.GetService(), "id", r.registration.GetId())
-			r.stop()
-			close(r.replaced)
+			r.end(&LostError{"another process has taken its ID"})
 			return
 		}
 		if result.GetTtlS() > 0 {
@@ -455,6 +507,8 @@ func (r *Registered) beatOnce(ctx context.Context, bound time.Duration) (*wire.H
 		return nil, err
 	case r.cluster.left() != nil:
 		return nil, &fault{r.cluster.change.Error(), false}
+	case told.GetOutcome() == wire.RegisterResponse_DEREGISTERED:
+		return nil, &LostError{"an operator has deregistered it"}
 	case told.GetOutcome() == wire.RegisterResponse_REGISTERED,
 		told.GetOutcome() == wire.RegisterResponse_SUPERSEDED && ours:
 		return &wire.HeartbeatResult{Outcome: wire.HeartbeatResult_ALIVE, TtlS: told.GetTtlS()}, nil

@@ -6,6 +6,7 @@ import (
 	"iter"
 	"log/slog"
 	"math/rand/v2"
+	"runtime"
 	"slices"
 	"strings"
 	"sync"
@@ -17,20 +18,32 @@ import (
 )
 
 // Resolver has the routable instances of a service, and keeps them up to date. While no member
-// answers, the instances that were known last remain.
+// answers, the instances that were known last remain. It has none once its client is closed.
 type Resolver struct {
 	*view
 	close func()
 }
 
+// The limits of the watches that no resolver uses. They outlast an outage for callers that resolve for each
+// request.
+const (
+	idleViewsMax    = 64
+	idleViewTimeout = 10 * time.Minute
+)
+
 // view is what one watch of a service has delivered.
 type view struct {
+	life context.Context
 	stop context.CancelFunc
 	// known is closed after the first snapshot, or after the failure that has prevented it.
 	known   chan struct{}
 	failure error
-	// users counts the resolvers that are not closed. The client's lock guards it.
-	users int
+	// giveUp ends the wait for that.
+	giveUp moment
+	// users counts the resolvers that are not closed. Without any, expiry ends the watch. The client's lock
+	// guards both.
+	users  int
+	expiry *time.Timer
 
 	lock sync.Mutex
 	// sorted has the known instances in the order of their IDs. A change replaces the slice.
@@ -47,38 +60,96 @@ type shares struct {
 	sums      []uint64
 }
 
-// Resolve finds the instances of a service. It returns once they are known. All resolvers of a service
-// share one watch, so it may be called for each request.
+// Resolve finds the instances of a service. It returns once they are known or, in an outage that outlasts
+// the client's timeout, with none until they are. The client shares one watch for each service, and keeps it
+// for some minutes after the last Close, so Resolve may be called for each request.
 func (c *Client) Resolve(ctx context.Context, service string) (*Resolver, error) {
+	v := c.useView(service)
+	resolver := &Resolver{v, sync.OnceFunc(func() { c.releaseView(service, v) })}
+	runtime.AddCleanup(resolver, func(release func()) { release() }, resolver.close)
+
+	err := context.Cause(c.life)
+	if err == nil && !isClosed(v.known) && v.giveUp.until() > 0 && !await(ctx, v.known, v.giveUp.until()) {
+		if err = context.Cause(ctx); err == nil {
+			c.log(slog.LevelWarn, "cannot resolve the service yet, so it has no instances", "service", service)
+		}
+	}
+	if err = cmp.Or(err, v.refusal()); err != nil {
+		resolver.Close()
+		return nil, err
+	}
+	return resolver, nil
+}
+
+// useView returns the service's watch, which lasts at least until releaseView.
+func (c *Client) useView(service string) *view {
 	c.lock.Lock()
+	defer c.lock.Unlock()
+
 	v := c.views[service]
-	if v == nil {
+	if v == nil || v.refusal() != nil {
+		if v != nil && v.users == 0 {
+			c.dropIdleView(service)
+		}
 		v = c.watchService(service, func() {})
 		c.views[service] = v
 	}
-	v.users++
-	c.lock.Unlock()
+	if v.users++; v.expiry != nil {
+		v.expiry.Stop()
+		v.expiry = nil
+	}
+	c.idleServices = slices.DeleteFunc(c.idleServices, func(idle string) bool { return idle == service })
+	return v
+}
 
-	release := sync.OnceFunc(func() {
+func (c *Client) releaseView(service string, v *view) {
+	c.lock.Lock()
+	defer c.lock.Unlock()
+	if v.users--; v.users > 0 {
+		return
+	}
+	if c.views[service] != v {
+		v.stop()
+		return
+	}
+
+	var expiry *time.Timer
+	expiry = time.AfterFunc(idleViewTimeout, func() {
 		c.lock.Lock()
 		defer c.lock.Unlock()
-		if v.users--; v.users == 0 {
-			delete(c.views, service)
-			v.stop()
+		if v.expiry == expiry {
+			c.dropIdleView(service)
 		}
 	})
-	if err := cmp.Or(context.Cause(c.life), v.await(ctx)); err != nil {
-		release()
-		return nil, err
+	v.expiry = expiry
+	if c.idleServices = append(c.idleServices, service); len(c.idleServices) > idleViewsMax {
+		c.dropIdleView(c.idleServices[0])
 	}
-	return &Resolver{v, release}, nil
+}
+
+// dropIdleView ends a watch that no resolver uses. The lock must be held.
+func (c *Client) dropIdleView(service string) {
+	v := c.views[service]
+	v.expiry.Stop()
+	v.expiry = nil
+	v.stop()
+	delete(c.views, service)
+	c.idleServices = slices.DeleteFunc(c.idleServices, func(idle string) bool { return idle == service })
 }
 
 func (c *Client) watchService(service string, changed func()) *view {
-	following, stop := context.WithCancel(c.life)
-	v := &view{stop: stop, known: make(chan struct{}), heard: now(), changed: changed}
-	go v.follow(following, c, service)
+	v := &view{known: make(chan struct{}), giveUp: fromNow(c.timeout), heard: now(), changed: changed}
+	v.life, v.stop = context.WithCancel(c.life)
+	go v.follow(v.life, c, service)
 	return v
+}
+
+// refusal returns the failure that has prevented the first snapshot, if there is one.
+func (v *view) refusal() error {
+	if !isClosed(v.known) {
+		return nil
+	}
+	return v.failure
 }
 
 // await waits for the first snapshot.
@@ -91,9 +162,13 @@ func (v *view) await(ctx context.Context) error {
 	}
 }
 
-// All returns all instances, ordered by ID.
+// All returns the instances that receive traffic, ordered by ID. Weight 0 counts only if all have it.
 func (r *Resolver) All() []Instance {
-	sorted := r.instances()
+	if r.life.Err() != nil {
+		return nil
+	}
+
+	sorted := r.currentShares().receivers
 	all := slices.Grow([]Instance(nil), len(sorted))
 	for _, instance := range sorted {
 		all = append(all, *instance)
@@ -119,7 +194,7 @@ func (r *Resolver) Age() time.Duration {
 // picked only if all have it.
 func (r *Resolver) Pick() (picked Instance, ok bool) {
 	current := r.currentShares()
-	if len(current.sums) == 0 {
+	if len(current.sums) == 0 || r.life.Err() != nil {
 		return Instance{}, false
 	}
 
@@ -161,7 +236,7 @@ func trafficShares(routable []*Instance) iter.Seq2[*Instance, uint64] {
 	}
 }
 
-// Close gives the resolver up. The watch ends with the service's last resolver, or with the client.
+// Close gives the resolver up. That ends nothing that another resolver needs.
 func (r *Resolver) Close() { r.close() }
 
 // follow starts every stream with a snapshot. A revision to resume from could belong to a history
@@ -207,12 +282,20 @@ func (v *view) follow(ctx context.Context, c *Client, service string) {
 		return nil
 	}
 
+	// An unrelated cluster lacks the instances that have not followed it yet.
+	awaitRefill := func() {
+		if len(v.instances()) > 0 {
+			sleep(ctx, c.pin.get().refilledAt.until())
+		}
+	}
+
 	// A refusal ends Resolve, but not a resolver in use: a permission, for example, may come back.
 	events := stream[wire.WatchInstancesResponse]{
-		method: "/tenure.v1.Registry/Watch", request: request, handle: handle, restart: func() {},
+		method: "/tenure.v1.Registry/Watch", request: request, handle: handle, restart: awaitRefill,
 	}
 	for {
 		events.cluster = c.pin.get()
+		awaitRefill()
 		err := events.follow(ctx, c)
 		settle(err)
 		if v.failure != nil || !sleep(ctx, c.idleInterval) {
@@ -250,7 +333,7 @@ func upsert(sorted []*Instance, instances []*wire.Instance) []*Instance {
 		own := instance.GetRegistration()
 		found := &Instance{
 			Service: own.GetService(), ID: own.GetId(), Labels: own.GetLabels(), Zone: own.GetZone(),
-			Version: own.GetVersion(), Weight: instance.GetWeight(),
+			Version: own.GetVersion(), Weight: instance.GetWeight(), Standby: instance.GetWeight() == 0,
 			TTL: time.Duration(own.GetTtlS()) * time.Second,
 		}
 		if len(own.GetEndpoints()) > 0 {

@@ -55,7 +55,7 @@ func TestDeltasKeepInstancesSortedAndEndpointsCurrent(t *testing.T) {
 }
 
 func TestPicksShareTheirSumsUntilTheInstancesChange(t *testing.T) {
-	found := &Resolver{view: &view{}}
+	found := &Resolver{view: &view{life: t.Context()}}
 	if _, ok := found.Pick(); ok {
 		t.Error("picked an instance of an empty service")
 	}

@@ -56,12 +56,11 @@ func TestStartInAnOutageFailsOrKeepsTrying(t *testing.T) {
 	is(t, db.Election("other").Lead(ctx, tenure.Candidate{}, nothing), tenure.ErrUnavailable)
 	_, err := db.Register(ctx, tenure.Instance{Service: "web"})
 	must(t, err)
-	equal(t, len(resolving), 0)
+	must(t, next(t, resolving))
 	equal(t, db.State(), tenure.StateSuspended)
 
 	server.run("http")
 	next(t, terms)
-	must(t, next(t, resolving))
 }
 
 func TestLateCopyOfADrainHasNoEffect(t *testing.T) {

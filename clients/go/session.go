@@ -101,6 +101,7 @@ func (c *Client) openSession() (*Session, error) {
 	// A repeated Open renews the session, so the TTL counts from the last attempt.
 	session := c.newSession(out.GetSession().GetId(), out.GetSession().GetTtl(), attempts)
 	session.ledger = newLedger()
+	session.cluster.recordSession(time.Duration(out.GetSession().GetTtl()) * time.Second)
 	return session, nil
 }
 

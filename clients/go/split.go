@@ -1,5 +1,5 @@
-// Endpoints that lead to two clusters at the same time. The client stays with its own while that serves,
-// and accepts no grant while both do. "Cluster IDs" in docs/internals/holder-protocol.md has the rule.
+// Endpoints that lead to two clusters at the same time. The client accepts no grant while both serve.
+// "Cluster IDs" in docs/internals/holder-protocol.md has the rule.
 
 package tenure
 
@@ -57,10 +57,10 @@ func (c *Client) readyMember(pinned *cluster, foreign *member) *member {
 	c.pin.lock.Unlock()
 
 	giveUp := fromNow(servingTimeout)
-	ready, responds := c.probeOthers(pinned, foreign, check)
+	ready, responds := c.probeOthers(foreign)
 	for ready == nil && responds && giveUp.until() > 0 {
 		time.Sleep(servingInterval)
-		ready, responds = c.probeOthers(pinned, foreign, check)
+		ready, responds = c.probeOthers(foreign)
 	}
 
 	c.pin.lock.Lock()
@@ -71,7 +71,7 @@ func (c *Client) readyMember(pinned *cluster, foreign *member) *member {
 }
 
 // probeOthers makes one round of a check. It returns as soon as a member of the pinned cluster is ready.
-func (c *Client) probeOthers(pinned *cluster, foreign *member, check *servingCheck) (ready *member, responds bool) {
+func (c *Client) probeOthers(foreign *member) (ready *member, responds bool) {
 	type result struct {
 		member            *member
 		isReady, responds bool
@@ -82,13 +82,6 @@ func (c *Client) probeOthers(pinned *cluster, foreign *member, check *servingChe
 		go func() {
 			out, err := c.probe(context.Background(), other)
 			results <- result{member: other, isReady: err == nil && out.GetReady(), responds: err == nil}
-
-			if refusal, isForeign := errorOf(err).(*mismatch); isForeign {
-				<-check.done
-				if check.ready != nil {
-					c.noteBystander(pinned, refusal)
-				}
-			}
 		}()
 	}
 
@@ -100,16 +93,6 @@ func (c *Client) probeOthers(pinned *cluster, foreign *member, check *servingChe
 		responds = responds || probed.responds
 	}
 	return nil, responds
-}
-
-// noteBystander excludes a cluster that runs while the pinned one serves, unless it may have been
-// recovered from the pinned one.
-func (c *Client) noteBystander(pinned *cluster, other *mismatch) {
-	c.pin.lock.Lock()
-	defer c.pin.lock.Unlock()
-	if isNew, _ := pinned.compare(other); isNew && other.lacksDescent {
-		c.pin.excluded = append(c.pin.excluded, other.id)
-	}
 }
 
 // lookForSplit probes all other addresses in the background, if a round is due.
@@ -130,8 +113,8 @@ func (c *Client) lookForSplit(pinned *cluster) {
 			c.pool.disconnectUnlessCurrent(other)
 			close(ended)
 
-			if refusal, isForeign := errorOf(err).(*mismatch); isForeign && c.readyMember(pinned, other) != nil {
-				c.noteBystander(pinned, refusal)
+			if refusal, isForeign := errorOf(err).(*mismatch); isForeign {
+				c.consider(pinned, refusal)
 			}
 		}()
 	}
@@ -237,6 +220,7 @@ func (c *Client) verify(suspect *member) error {
 		otherID := fmt.Sprintf("%x", other.id)
 		if out, _ := c.probeFor(c.serving, suspect, otherID); out.GetReady() {
 			if own := c.readyMember(pinned, suspect); own != nil {
+				c.pin.recordBystanders(other.id)
 				text := fmt.Sprintf("the endpoints lead to two clusters, which can grant the same lock: %s is in cluster %s, "+
 					"and %s is in cluster %s; stop one of them, or remove it from the endpoints",
 					own.address, pinned.demand(), suspect.address, otherID)

@@ -26,8 +26,7 @@ import (
 
 const ownCluster, foreignCluster = 1, 2
 
-// split simulates three endpoints: a member of the own cluster, a foreign one with a higher revision, and
-// a second own member.
+// split simulates three endpoints: a member of the own cluster, a foreign one, and a second own member.
 type split struct {
 	endpoints               []string
 	isSuccessor             bool
@@ -77,7 +76,7 @@ func (s *split) respond(
 
 func (s *split) refusal() error {
 	info := &errdetails.ErrorInfo{
-		Reason: "CLUSTER_CHANGED", Metadata: map[string]string{"cluster_id": strconv.Itoa(foreignCluster), "revision": "1000"},
+		Reason: "CLUSTER_CHANGED", Metadata: map[string]string{"cluster_id": strconv.Itoa(foreignCluster)},
 	}
 	if s.isSuccessor {
 		info.Metadata["successor"] = "true"
@@ -100,48 +99,28 @@ func TestClusterSeenBesideTheOwnIsAdoptedOnlyAsItsSuccessor(t *testing.T) {
 	meetings := map[string]func(*split, *tenure.Client){
 		"call": func(members *split, db *tenure.Client) {
 			members.firstIsDown.Store(true)
-			equal(t, valueOf(t, db, "cluster"), strconv.Itoa(ownCluster))
+			valueOf(t, db, "cluster")
 		},
 		"probe": func(_ *split, db *tenure.Client) {
 			_, err := db.Register(t.Context(), tenure.Instance{Service: "web"})
 			must(t, err)
 		},
 	}
-
 	for _, meet := range meetings {
-		for _, isSuccessor := range []bool{false, true} {
-			members := &split{isSuccessor: isSuccessor}
-			db := members.connect(t, tenure.Timeout(time.Second))
-			meet(members, db)
-			eventually(t, "the other cluster is noted", func() bool {
-				return tenure.HasSuspect(db) && (isSuccessor || tenure.IsUnrelated(db, foreignCluster))
-			})
+		successor := &split{isSuccessor: true}
+		db := successor.connect(t, tenure.Timeout(time.Second))
+		meet(successor, db)
+		eventually(t, "the successor is adopted", func() bool { return readsForeignCluster(t.Context(), db) })
 
-			members.firstIsDown.Store(true)
-			members.lastIsDown.Store(true)
-			if isSuccessor {
-				eventually(t, "the successor is adopted", func() bool { return readsForeignCluster(t.Context(), db) })
-			} else {
-				_, err := db.KV().Get(t.Context(), "cluster")
-				mentions(t, err, "is in cluster 2")
-			}
-		}
+		stray := &split{}
+		db = stray.connect(t, tenure.Timeout(time.Second))
+		meet(stray, db)
+		eventually(t, "the other cluster is noted", func() bool { return tenure.IsUnrelated(db, foreignCluster) })
+		stray.firstIsDown.Store(true)
+		stray.lastIsDown.Store(true)
+		_, err := db.KV().Get(t.Context(), "cluster")
+		mentions(t, err, "found cluster 2, which has served beside it")
 	}
-}
-
-func TestImpatientCallersFollowARecovery(t *testing.T) {
-	var members split
-	db := members.connect(t)
-
-	// The last member never becomes ready, so the check takes far longer than any call.
-	members.firstIsDown.Store(true)
-	members.unreadyProbes.Store(1000)
-	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
-	defer cancel()
-	_, err := db.KV().Get(ctx, "cluster")
-	is(t, err, context.DeadlineExceeded)
-
-	eventually(t, "the client has moved without another call", func() bool { return tenure.PinnedID(db) == strconv.Itoa(foreignCluster) })
 }
 
 func readsForeignCluster(ctx context.Context, db *tenure.Client) bool {

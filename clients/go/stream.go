@@ -71,7 +71,17 @@ func (s stream[T]) follow(ctx context.Context, c *Client) error {
 			s.cluster, skipped = c.pin.get(), skips{}
 			continue
 		}
-		if cause := skipped.exhaust(c.pool, err); errors.Is(cause, ErrClusterChanged) || c.isMisconfigured(cause) {
+		cause := skipped.exhaust(c.pool, err)
+		if s.restart != nil && (errors.Is(cause, ErrClusterChanged) || errors.Is(err, ErrClusterChanged)) {
+			// The client may yet follow the other cluster.
+			if stranded := c.pin.strandedError(); stranded != nil {
+				return stranded
+			}
+			skipped = skips{}
+			sleep(ctx, pauses.pause())
+			continue
+		}
+		if errors.Is(cause, ErrClusterChanged) || c.isMisconfigured(cause) {
 			return fmt.Errorf("%w: %w", ErrUnavailable, cause)
 		}
 		if _, isFault := errors.AsType[*fault](err); !isFault && !isOutage(err) || errors.Is(err, ErrClusterChanged) {

@@ -5,6 +5,15 @@ use core::net::IpAddr;
 /// The TTL of an instance if neither it nor the policy of its service sets one.
 pub const DEFAULT_TTL_S: i64 = 15;
 
+/// The time for which a leaving instance keeps its port open, if the server has not told it.
+pub const DEFAULT_SHUTDOWN_DELAY_S: i64 = 8;
+
+/// Returns the time for which a leaving instance must keep its port open, if DNS records with this TTL
+/// name it. Watches need two seconds, and a member's cache of DNS responses one more.
+pub fn shutdown_delay_s(dns_ttl_s: Option<i64>) -> i64 {
+    2 + dns_ttl_s.map_or(0, |ttl_s| ttl_s + 1)
+}
+
 /// Returns the candidates that receive traffic, each with its positive weight. Those with weight 0
 /// are a last resort: they receive traffic, in equal shares, only if all have weight 0.
 ///

@@ -111,6 +111,7 @@ impl Api {
                 headers,
                 view: node.view.clone(),
                 peers: node.peers.clone(),
+                problems: parts.problems.clone(),
                 health: node.consensus.health(),
             },
             limits: MessageLimits::new(limits.request_bytes_max, limits.txn_ops_max, parts.budget.clone()),
@@ -138,13 +139,8 @@ fn services(
     let store = || store.clone();
     let stopping = || stopping.clone();
 
-    let txn_operations_max = config.limits.txn_ops_max;
-    let kv = kv::KvService {
-        headers: headers(),
-        store: store(),
-        sweeper: node.sweeper.clone(),
-        txn_operations_max,
-    };
+    let (sweeper, txn_operations_max) = (node.sweeper.clone(), config.limits.txn_ops_max);
+    let kv = kv::KvService { headers: headers(), store: store(), sweeper, txn_operations_max };
     let has_legacy_auth = config.auth.is_legacy;
     let leases =
         lease::LeaseService { headers: headers(), store: store(), has_legacy_auth, stopping: stopping() };
@@ -156,8 +152,13 @@ fn services(
         sessions: sessions.clone(),
         stopping: stopping(),
     };
-    let registry =
-        registry::RegistryService { headers: headers(), store: store(), checks, stopping: stopping() };
+    let registry = registry::RegistryService {
+        headers: headers(),
+        store: store(),
+        checks,
+        problems: problems.clone(),
+        stopping: stopping(),
+    };
     let revisions = revisions::RevisionsService::new(headers(), node, config.recovery.revision_skip);
     let auth = auth::AuthService {
         headers: headers(),

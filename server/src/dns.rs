@@ -69,7 +69,7 @@ use target::{Host, Target};
 use targets::Targets;
 
 /// Time that clients may cache an answer about a service, in seconds.
-const SERVICE_TTL_S: u32 = 5;
+pub const SERVICE_TTL_S: u32 = 5;
 /// TTL of a leader's address, of Patroni's names and of negative responses, in seconds.
 const LEADER_TTL_S: u32 = 1;
 /// Time without a leader after which a member's state counts as stale, unless `--dns-max-stale` is set.

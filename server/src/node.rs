@@ -123,6 +123,8 @@ pub struct Settings {
     pub token: String,
     pub name: String,
     pub client_urls: Vec<String>,
+    /// `None` if this member serves no DNS.
+    pub dns_names: Option<crate::config::Names>,
     /// Initial members of a new cluster; ignored once there is a log. Empty if this member was
     /// added to a running cluster and gets its log from the others.
     pub founders: std::collections::BTreeMap<u64, Vec<String>>,
@@ -526,6 +528,7 @@ fn membership_settings(settings: &Settings) -> members::ChangeSettings {
         rules: settings.membership,
         token: settings.token.clone(),
         founders: settings.founders.clone(),
+        dns_names: settings.dns_names.clone(),
         election_timeout: settings.election,
         timeout: write_limits(settings).timeout,
     }

@@ -138,6 +138,16 @@ impl Problems {
         self.members.record_refusal(user, election);
     }
 
+    /// Records that a client's call was refused, because it was meant for `cluster`.
+    pub fn record_misdirected_call(&self, cluster: u64) {
+        self.members.observer.record_misdirected_call(cluster);
+    }
+
+    /// Returns false if it is known that no member's DNS exposes `name`.
+    pub async fn may_be_in_dns(&self, name: &str) -> bool {
+        self.members.observer.may_be_in_dns(name).await
+    }
+
     /// Sets the variable whose new password is not that of `root`, if there is one.
     pub fn set_ignored_password(&self, variable: Option<String>) {
         *self.members.observer.protection.ignored_variable.lock() = variable;

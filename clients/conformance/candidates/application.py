@@ -27,6 +27,8 @@ class Candidacy:
     fails_after: int = NEVER
     #: Unless 0, the result of both the rank function and the final one, which declines if it is negative.
     final_rank: int = 0
+    #: A library's loop stands again after a failure, and so must never end.
+    retry_failed: bool = False
 
 
 class Application:
@@ -52,7 +54,8 @@ class Application:
 
     async def supervise(self) -> None:
         """Restart the application as systemd does. A library's loop may end only if its work fails."""
-        may_end = isinstance(self.client, CliClient) or self.candidacy.fails_after != NEVER
+        ends_at_failure = self.candidacy.fails_after != NEVER and not self.candidacy.retry_failed
+        may_end = isinstance(self.client, CliClient) or ends_at_failure
         for count in itertools.count(1):
             recent = [one for one in self.history.of(self.id, "start") if one.time > now() - START_INTERVAL]
             if len(recent) >= START_BURST or (count > 1 and not may_end):

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
+from typing import Any
 
 from holders.api import Message
 from holders.deployment import USER, Deployment
@@ -33,10 +34,10 @@ class Cell(Episode):
         self.is_prepared = asyncio.Event()
         self.applications: list[Application] = []
 
-    async def stand(self, ttl: int = TTL, **options: int) -> Application:
+    async def stand(self, ttl: int = TTL, **options: Any) -> Application:
         return self.stand_with(await self.client(self.kind, ttl), **options)
 
-    def stand_with(self, client: Client, **options: int) -> Application:
+    def stand_with(self, client: Client, **options: Any) -> Application:
         self.applications.append(Application(client, Candidacy(self.name, **options), self.setup.home))
         return self.applications[-1]
 
@@ -140,6 +141,16 @@ async def failing_work(seconds: int, codes: set[str], cell: Cell) -> None:
     await cell.led_by(await cell.stand(LONG_TTL))
 
 
+async def retried_failures(cell: Cell) -> None:
+    """A loop that is told to outlast its work's failure records each one, and stands again."""
+    application = await cell.stand(LONG_TTL, fails_after=3, retry_failed=True)
+
+    async for _ in attempts("stuck", "fewer than three terms were given up", interval=1):
+        require(not application.supervisor.done(), "gave-up", "the loop has ended")
+        if await cell.failed_terms() >= 3:
+            break
+
+
 async def declines_without_quorum(cell: Cell) -> None:
     """A library's loop with a final-rank function does not lead alone, and says that it stands again."""
     async for _ in attempts("stuck", "the candidate never stood"):
@@ -215,6 +226,7 @@ ROWS: dict[str, Callable[[Cell], Awaitable[None]]] = {
     # These candidates can reach the start limit, which leaves the election vacant.
     "fails-at-once": partial(failing_work, 0, {"election-unstable", "election-vacant"}),
     "fails-later": partial(failing_work, 3, {"election-unstable"}),
+    "retried-failures": retried_failures,
     "quorum": quorum,
     "questions": partial(questions, 0),
     "ranked-questions": partial(questions, 5),

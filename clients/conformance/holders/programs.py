@@ -1,7 +1,6 @@
 """Selects and builds the programs under test."""
 
 import argparse
-import json
 import os
 import shutil
 import subprocess
@@ -35,15 +34,10 @@ def prepare_driver(kind: str, arguments: argparse.Namespace, home: Path) -> list
         return subprocess.check_output([CLIENTS / kind / "driver", folder], text=True).splitlines()
 
     if kind == "go":
-        # The overlay puts the current driver into any version of the library.
-        source = "internal/driver/main.go"
-        overlay = home / "overlay.json"
-        overlay.write_text(json.dumps({"Replace": {source: str(CLIENTS / "go" / source)}}))
         build = [
             "go",
             "build",
             "-buildvcs=false",
-            f"-overlay={overlay}",
             f"-o={home}/go-driver",
             "./internal/driver",
         ]

@@ -231,7 +231,11 @@ class Candidate:
         self.id: str = command["job"]
         self.fails_after: float = command["fails_after"]
         self.rank: int = command["final_rank"]
-        self.options = {"id": self.id, "priority": command["priority"]}
+        self.options = {
+            "id": self.id,
+            "priority": command["priority"],
+            "retry_failed": command["retry_failed"],
+        }
         if self.rank:
             self.options.update(rank=lambda: self.rank, final_rank=self.final_rank)
 
@@ -261,12 +265,14 @@ class Candidate:
         lost = threading.Event()
         term.on_lost(lambda _: lost.set())
 
+        emit(self.id, "epoch", token=term.epoch)
         emit(self.id, "enter", token=term.token)
         with self.reporting("exit"):
             if not lost.wait(self.fails_after):
                 raise RuntimeError("the work failed")
 
     async def lead_async(self, term: Any) -> None:
+        emit(self.id, "epoch", token=term.epoch)
         emit(self.id, "enter", token=term.token)
         with self.reporting("exit"):
             await asyncio.sleep(self.fails_after)
@@ -280,6 +286,7 @@ class Driver:
         self.blocking = blocking
         self.clients: dict[str, Any] = {}
         self.jobs: weakref.WeakValueDictionary[str, Job] = weakref.WeakValueDictionary()
+        self.instances: dict[str, Any] = {}
         self.tasks: dict[str, asyncio.Task[None]] = {}
         self.foreground: queue.SimpleQueue[Job] = queue.SimpleQueue()
 
@@ -291,7 +298,7 @@ class Driver:
         async for line in commands:
             command = json.loads(line)
             self.tasks = {name: task for name, task in self.tasks.items() if not task.done()}
-            if command["op"] in ("open", "close", "shutdown", "register", "start", "stand"):
+            if "client" in command:
                 getattr(self, command["op"])(command)
             elif job := self.jobs.get(command["job"]):
                 getattr(self, command["op"])(job)
@@ -327,10 +334,51 @@ class Driver:
     def register(self, command: dict[str, Any]) -> None:
         name = command["client"]
         instance = self.clients[name].register(command["service"], id=name, host="127.0.0.1", port=1)
+        instance.on_replaced(lambda: emit(name, "ended", text=repr(instance.error)))
+        self.instances[name] = instance
         self.tasks[f"register {name}"] = asyncio.create_task(self.call(instance.register))
 
-    async def call(self, method: Any, *arguments: object) -> None:
-        await (asyncio.to_thread(method, *arguments) if self.blocking else method(*arguments))
+    def leave(self, command: dict[str, Any]) -> None:
+        name = command["client"]
+        task = self.tasks[f"leave {name}"] = asyncio.create_task(self.call(self.instances[name].leave))
+        task.add_done_callback(lambda _: emit(name, "left"))
+
+    def resolve(self, command: dict[str, Any]) -> None:
+        async def resolve() -> None:
+            try:
+                resolver = await self.call(self.clients[command["client"]].resolve, command["service"])
+            except tenure.Error as error:
+                return emit(command["client"], "unsure", text=repr(error))
+            emit(command["client"], "found", token=len(resolver.all))
+            resolver.close()
+
+        self.tasks[f"resolve {command['client']}"] = asyncio.create_task(resolve())
+
+    def observe(self, command: dict[str, Any]) -> None:
+        name = command["client"]
+        feed = self.clients[name].election(command["election"]).observe()
+
+        def report(event: Any) -> None:
+            if event.kind in ("started", "vacant"):
+                emit(name, "leader", token=event.epoch if event.leader else 0)
+
+        def observe_blocking() -> None:
+            with contextlib.suppress(tenure.Error):
+                for event in feed:
+                    report(event)
+
+        async def observe_async() -> None:
+            with contextlib.suppress(tenure.Error):
+                async for event in feed:
+                    report(event)
+
+        if self.blocking:
+            threading.Thread(target=observe_blocking, daemon=True).start()
+        else:
+            self.tasks[f"observe {name}"] = asyncio.create_task(observe_async())
+
+    async def call(self, method: Any, *arguments: object) -> Any:
+        return await (asyncio.to_thread(method, *arguments) if self.blocking else method(*arguments))
 
     def start(self, command: dict[str, Any]) -> None:
         job = self.jobs[command["job"]] = Job(self.clients[command["client"]], command)

@@ -1,4 +1,3 @@
-import { inBackground } from "./background.js";
 import { keepAlive } from "./clock.js";
 import { Cluster } from "./connection/cluster.js";
 import { Settings, type TenureOptions } from "./connection/settings.js";
@@ -11,7 +10,7 @@ import { Election } from "./recipes/election.js";
 import { type AbortOptions, Keys, stopsIn } from "./recipes/keys.js";
 import { Locks } from "./recipes/locks.js";
 import { type RegisterOptions, Registration } from "./recipes/registration.js";
-import { Resolver } from "./recipes/resolver.js";
+import { type Resolver, Resolvers } from "./recipes/resolver.js";
 import * as validate from "./validate.js";
 
 /** The default grace period, and the longest wait for code to return once it is asked to stop. */
@@ -24,7 +23,7 @@ export class Tenure implements AsyncDisposable {
   readonly #cluster: Cluster;
   readonly #holder: Holder;
   readonly #registrations = new Set<Registration>();
-  readonly #resolvers = new Map<string, Resolver>();
+  readonly #resolvers: Resolvers;
   /** `close` has stopped waiting, so bare handles no longer keep the client open. */
   readonly #handlesAbandoned = new Latch();
   #ending: Promise<void> | undefined;
@@ -33,6 +32,7 @@ export class Tenure implements AsyncDisposable {
   constructor(endpoints?: string | readonly string[], options: TenureOptions = {}) {
     this.#cluster = new Cluster(new Settings(endpoints, options));
     this.#holder = new Holder(this.#cluster);
+    this.#resolvers = new Resolvers(this.#cluster);
     this.locks = new Locks(this.#holder);
     this.kv = new Keys(this.#cluster);
   }
@@ -76,18 +76,12 @@ export class Tenure implements AsyncDisposable {
     throw this.#cluster.closing.reason;
   }
 
-  /** Returns the service's resolver, which all callers share until each has closed it. */
+  /**
+   * Finds the instances of a service. In an outage that outlasts `timeoutMs`, it warns and starts with none.
+   * The client keeps one watch for some minutes after its last resolver, so call this for each request.
+   */
   async resolve(service: string, options: AbortOptions = {}): Promise<Resolver> {
-    const stops = stopsIn(options);
-    let resolver = this.#resolvers.get(validate.text("service", service));
-    if (!resolver) {
-      resolver = inBackground(() => new Resolver(this.#cluster, service));
-      this.#resolvers.set(service, resolver);
-      resolver.closed.onSet(() => this.#resolvers.delete(service));
-    }
-
-    await keepAlive(resolver.ready(stops));
-    return resolver;
+    return keepAlive(this.#resolvers.resolve(validate.text("service", service), stopsIn(options)));
   }
 
   /**

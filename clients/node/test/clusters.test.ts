@@ -23,32 +23,28 @@ class FakeMember {
   unreadyProbes = 0;
   probes = 0;
 
-  constructor(
-    readonly clusterId: bigint,
-    public revision: number,
-  ) {}
+  constructor(readonly clusterId: bigint) {}
 
   serve(path: string, response: ServerResponse): unknown {
     if (!this.isUp) return refuse(response, "elsewhere");
 
     const id = this.clusterId.toString(16);
-    const revision = String(this.revision);
     if ((response.req.headers["grpc-metadata-tenure-cluster-id"] ?? id) !== id) {
-      const metadata = { cluster_id: id, revision, successor: this.isSuccessor ? "true" : undefined };
+      const metadata = { cluster_id: id, successor: this.isSuccessor ? "true" : undefined };
       const details = [{ reason: "CLUSTER_CHANGED", metadata }];
       return response.writeHead(400).end(JSON.stringify({ code: 9, details }));
     }
 
     if (!path.endsWith("/probe")) {
-      return response.end(JSON.stringify({ header: { cluster_id: String(this.clusterId), revision } }));
+      return response.end(JSON.stringify({ header: { cluster_id: String(this.clusterId) } }));
     }
     return response.end(JSON.stringify({ ready: ++this.probes > this.unreadyProbes || undefined }));
   }
 }
 
-/** Pins a client at its first endpoint. The second is in another cluster, which is ahead. */
+/** Pins a client at its first endpoint. The second is in another cluster. */
 async function pinned(t: TestContext) {
-  const [first, other, last] = [new FakeMember(OWN, 5), new FakeMember(OTHER, 9), new FakeMember(OWN, 5)];
+  const [first, other, last] = [new FakeMember(OWN), new FakeMember(OTHER), new FakeMember(OWN)];
   const endpoints = await Promise.all(
     [first, other, last].map((member) => proxy(t, (path, response) => member.serve(path, response))),
   );
@@ -72,7 +68,7 @@ async function assertRejectsOther(cluster: Cluster): Promise<void> {
   for (let attempts = 0; attempts < cluster.members.all.length; attempts++) {
     await cluster.attempt("/read", {}, limits).catch((fault: Error) => faults.push(fault.message));
   }
-  assert.match(faults.join(), /from aa to bb, which is unrelated/);
+  assert.match(faults.join(), /cluster aa, but found cluster bb, which has served beside it/);
   assert.equal(cluster.timeline.clusterId, OWN);
 }
 
@@ -80,14 +76,14 @@ test("a client stays with its cluster while that serves, and never follows the u
   const { cluster, first, last, warnings, read } = await pinned(t);
   first.isUp = false;
   assert.equal(await read(), OWN);
-  assert.match(warnings.join(), /from aa to bb, although the first still serves/);
+  assert.match(warnings.join(), /expected cluster aa, but found cluster bb/);
   await assert.rejects(cluster.split.ruleOut([]), /two clusters.* cluster aa, .* cluster bb/);
 
   last.isUp = false;
   await assertRejectsOther(cluster);
 });
 
-test("concurrent calls wait for an election in their cluster", async (t) => {
+test("concurrent calls stay with their cluster during an election", async (t) => {
   const { first, last, warnings, read } = await pinned(t);
   first.isUp = false;
   last.unreadyProbes = 2;
@@ -99,37 +95,39 @@ test("concurrent calls wait for an election in their cluster", async (t) => {
 test("a cluster that refuses the probe after the first session is unrelated", async (t) => {
   const { cluster, first, last, read } = await pinned(t);
   await read("/v1/sessions/open");
-  await until(() => first.probes > 0 && !cluster.timeline.ready);
+  await until(() => cluster.timeline.bystanders.has(OTHER));
 
   first.isUp = last.isUp = false;
   await assertRejectsOther(cluster);
 });
 
-test("a cluster that has refused while it was behind stays unrelated when it is ahead", async (t) => {
-  const { cluster, first, other, last, read } = await pinned(t);
-  first.isUp = false;
-  other.revision = 1;
-  await read();
-  await until(() => last.probes > 0 && !cluster.timeline.ready);
-
-  last.isUp = false;
-  other.revision = 9;
-  await assertRejectsOther(cluster);
-});
-
-test("a successor is followed only when the pinned cluster has stopped serving", async (t) => {
-  const { first, other, last, read } = await pinned(t);
+test("a successor is followed at once, although the pinned cluster serves", async (t) => {
+  const { first, other, read } = await pinned(t);
   other.isSuccessor = true;
   first.isUp = false;
-  assert.equal(await read(), OWN);
-
-  last.isUp = false;
   assert.equal(await read(), OTHER);
+});
+
+test("a server that ignores the ID and lacks probes is followed after one TTL", async (t) => {
+  let id = OWN;
+  const endpoint = await proxy(t, (path, response) =>
+    path.endsWith("/probe")
+      ? response.writeHead(404).end()
+      : response.end(JSON.stringify({ header: { cluster_id: String(id) } })),
+  );
+  const cluster = new Cluster(new Settings([endpoint], { onWarning: () => {} }));
+  t.after(() => cluster.closed.set());
+  await cluster.call("/read", {});
+  cluster.timeline.ttlMs = 2000;
+
+  id = OTHER;
+  await assert.rejects(cluster.call("/read", {}), ClusterChangedError);
+  await until(() => cluster.timeline.clusterId === OTHER);
 });
 
 /** Starts a member of another cluster, which responds to probes only after the first request is due. */
 async function stranger(t: TestContext) {
-  const member = new FakeMember(OTHER, 9);
+  const member = new FakeMember(OTHER);
   const endpoint = await proxy(t, (path, response) => setTimeout(() => member.serve(path, response), 100));
   return { member, endpoint };
 }
@@ -217,8 +215,8 @@ test("the first request waits only for an address that cannot be a member", asyn
   }
 });
 
-test("a recreated server is reported until it is ahead", async (t) => {
-  const advice = /restore the data/;
+test("calls fail until the client follows a recreated server", async (t) => {
+  const advice = /for one TTL/;
   const data = folder(t);
   await using old = await TestServer.start({ binary, flags: [`--data-dir=${data}`] });
   const warnings: string[] = [];
@@ -250,7 +248,6 @@ test("a recreated server is reported until it is ahead", async (t) => {
     await until(() => warnings.some((text) => text.startsWith(subject) && advice.test(text)));
   }
 
-  await post("/v1/raise-revision", { above: "2000000000000000" }, old.endpoint);
   await until(() => terms === 2);
   await connect(t, old.endpoint).register("web", { port: 2 });
   await until(() => resolver.all.length === 2);

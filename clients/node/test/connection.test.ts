@@ -6,14 +6,7 @@ import type { ServerResponse } from "node:http";
 import { test } from "node:test";
 
 import { now } from "../src/clock.js";
-import {
-  ClosedError,
-  ClusterChangedError,
-  LostError,
-  OutcomeUnknownError,
-  StaleError,
-  UnavailableError,
-} from "../src/index.js";
+import { ClosedError, ClusterChangedError, OutcomeUnknownError, UnavailableError } from "../src/index.js";
 import { connect, ENDPOINTS, fault, FIRST, proxy, refuse, suspend, unique, until } from "./fixture.js";
 
 test("every address of a name is tried, and stays in use while lookups hang", async (t) => {
@@ -89,7 +82,7 @@ test("a queued call is not sent without time for its response", async (t) => {
   await Promise.all([queued, Promise.allSettled(admitted)]);
 });
 
-test("during an outage, a first resolver fails, and a campaign keeps trying", async (t) => {
+test("during an outage, a first resolver starts empty, and a campaign keeps trying", async (t) => {
   let isDown = true;
   const endpoint = await proxy(t, (_, response) => isDown && refuse(response, "elsewhere"));
   const warnings: string[] = [];
@@ -99,7 +92,7 @@ test("during an outage, a first resolver fails, and a campaign keeps trying", as
   const campaign = db.election(name).run("", { signal: elected.signal }, () => elected.abort());
 
   await Promise.all([
-    assert.rejects(db.resolve(name), UnavailableError),
+    db.resolve(name).then((resolver) => assert.equal(resolver.pick(), undefined)),
     until(() => warnings.some((text) => text.includes("campaign"))),
   ]);
   isDown = false;
@@ -130,7 +123,7 @@ test("a waiter outlasts a full quota and the expiry of its session", async (t) =
   (await waiting).check();
 });
 
-test("a cluster that is behind is refused, and one that is ahead ends all grants", async (t) => {
+test("another cluster is refused, whatever its revision", async (t) => {
   let revision = "";
   const endpoint = await proxy(
     t,
@@ -139,17 +132,13 @@ test("a cluster that is behind is refused, and one that is ahead ends all grants
   const db = connect(t, endpoint, { ttlMs: 600_000 });
   const lock = await db.locks.acquire(unique());
 
-  revision = "1";
-  await assert.rejects(db.kv.get("a"), /ClusterChangedError.* from \w+ to ab/);
-  lock.check();
-
-  revision = "9007199254740993";
-  await db.kv.get("a");
-  assert.throws(() => lock.check(), LostError);
-  await assert.rejects(lock.kv.put("a", ""), StaleError);
+  for (revision of ["1", "9007199254740993"]) {
+    await assert.rejects(db.kv.get("a"), ClusterChangedError);
+    lock.check();
+  }
 
   revision = "";
-  await assert.rejects(db.kv.get("a"), ClusterChangedError);
+  await lock.kv.put(lock.name, "");
 });
 
 test("a cluster without tracked acquisitions is refused", async (t) => {
@@ -159,7 +148,7 @@ test("a cluster without tracked acquisitions is refused", async (t) => {
   await assert.rejects(connect(t, endpoint).locks.acquire("a"), { reason: "UNTRACKED" });
 });
 
-test("a resolver's connection ends with its last user, and all connections with the client", async (t) => {
+test("resolvers share a connection, which ends with the client", async (t) => {
   const sockets: ServerResponse["socket"][] = [];
   const db = connect(t, await proxy(t, (_, response) => void sockets.push(response.socket)));
   const service = unique();
@@ -169,10 +158,10 @@ test("a resolver's connection ends with its last user, and all connections with 
   await db.register(service, { port: 80 });
   await until(() => second.pick());
   second.close();
-  await until(() => sockets[0]!.destroyed);
   assert.throws(() => second.pick(), ClosedError);
 
   assert.equal((await db.resolve(service)).pick()?.port, 80);
+  assert.ok(!sockets[0]!.destroyed);
   await db.locks.request(service, () => {});
   await db.close();
   await until(() => sockets.every((socket) => socket!.destroyed));

@@ -3,7 +3,15 @@
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { DeclineError, type Held, StaleError, Tenure, TenureError } from "../src/index.js";
+import {
+  DeclineError,
+  type Held,
+  type Registration,
+  StaleError,
+  Tenure,
+  TenureError,
+  type Term,
+} from "../src/index.js";
 
 const TICK_S = 0.1;
 
@@ -45,6 +53,7 @@ interface Stand {
   election: string;
   priority: number;
   fails_after: number;
+  retry_failed: boolean;
   final_rank: number;
 }
 
@@ -53,6 +62,9 @@ type Command =
   | Start
   | Stand
   | { op: "close"; client: string }
+  | { op: "leave"; client: string }
+  | { op: "resolve"; client: string; service: string }
+  | { op: "observe"; client: string; election: string }
   | { op: "shutdown"; client: string; grace: number }
   | { op: "register"; client: string; service: string }
   | { op: "finish" | "cancel" | "nest"; job: string };
@@ -227,20 +239,51 @@ async function stand(db: Tenure, command: Stand): Promise<void> {
     if (rank() < 0) throw new DeclineError("no data");
     return rank();
   };
-  const lead = async ({ token, signal }: Held): Promise<void> => {
+  const lead = async ({ token, epoch, signal }: Term): Promise<void> => {
+    emit(job, "epoch", { token: epoch });
     emit(job, "enter", { token });
     await sleep(command.fails_after * 1000, undefined, { signal }).finally(() => emit(job, "exit"));
     throw new Error("the work failed");
   };
 
   try {
-    await db.election(election).run("", { id: job, priority, ...(rank() ? { rank, finalRank } : {}) }, lead);
+    await db
+      .election(election)
+      .run(
+        "",
+        { id: job, priority, retryFailed: command.retry_failed, ...(rank() ? { rank, finalRank } : {}) },
+        lead,
+      );
     emit(job, "done");
   } catch (error) {
     emit(job, "done", { text: String(error) });
   }
 }
 
+async function register(db: Tenure, client: string, service: string): Promise<void> {
+  const instance = await db.register(service, { id: client, host: "127.0.0.1", port: 80 });
+  instances.set(client, instance);
+  instance.signal.addEventListener("abort", () =>
+    emit(client, "ended", { text: String(instance.signal.reason) }),
+  );
+}
+
+async function resolve(db: Tenure, client: string, service: string): Promise<void> {
+  await using resolver = await db.resolve(service);
+  emit(client, "found", { token: BigInt(resolver.all.length) });
+}
+
+async function observe(db: Tenure, client: string, election: string): Promise<void> {
+  for await (const leader of db.election(election).observe()) {
+    emit(client, "leader", { token: leader?.epoch ?? 0n });
+  }
+}
+
+function reportFailure(client: string, kind: string, work: Promise<void>): void {
+  work.catch((error: unknown) => emit(client, kind, { text: String(error) }));
+}
+
+const instances = new Map<string, Registration>();
 const clients = new Map<string, Tenure>();
 const jobs = new Map<string, Job>();
 
@@ -259,9 +302,27 @@ for await (const line of createInterface(process.stdin)) {
     const db = clients.get(command.client)!;
     void db.shutdown({ graceMs: command.grace * 1000 }).then(() => emit(command.client, "closed"));
   } else if (command.op === "register") {
-    const db = clients.get(command.client)!;
-    db.register(command.service, { id: command.client, host: "127.0.0.1", port: 80 }).catch(
-      (error: unknown) => emit(command.client, "log", { text: String(error) }),
+    reportFailure(
+      command.client,
+      "log",
+      register(clients.get(command.client)!, command.client, command.service),
+    );
+  } else if (command.op === "leave") {
+    void instances
+      .get(command.client)!
+      .leave()
+      .then(() => emit(command.client, "left"));
+  } else if (command.op === "resolve") {
+    reportFailure(
+      command.client,
+      "unsure",
+      resolve(clients.get(command.client)!, command.client, command.service),
+    );
+  } else if (command.op === "observe") {
+    reportFailure(
+      command.client,
+      "log",
+      observe(clients.get(command.client)!, command.client, command.election),
     );
   } else if (command.op === "stand") {
     void stand(clients.get(command.client)!, command);

@@ -173,7 +173,12 @@ test("a leader hands over to the named successor", async (t) => {
 
   term.onReleaseRequested((successor) => successor === "b" && term.release());
   await execute(`${process.env.TENURE_BIN}/tenure`, ["transfer", election.name, "--to=b"]);
-  assert.deepEqual(await election.leader(), { id: "b", value: "second", token: (await next).token });
+  assert.deepEqual(await election.leader(), {
+    id: "b",
+    value: "second",
+    token: (await next).token,
+    epoch: 2n,
+  });
 });
 
 test("a campaign pauses between short terms, and ends with an error of its callback", async (t) => {

@@ -1,8 +1,4 @@
-"""Restores under a running client, and endpoints that lead to two clusters.
-
-Each test runs twice: as the server is, and with the cluster ID removed from all requests, which is how
-etcd treats them.
-"""
+"""Restores under a running client, and endpoints that lead to two clusters."""
 
 import asyncio
 import contextlib
@@ -22,7 +18,7 @@ from tenure._connection import cluster as _cluster
 from tenure._connection import probes as _probes
 from tenure._connection import responses as _responses
 from tenure._connection import split as _split
-from tenure._connection.timeline import Pin
+from tenure._connection import timeline as _timeline
 
 #: A restored cluster waits for the longest TTL in its backup.
 TTL = 3
@@ -30,16 +26,15 @@ TTL = 3
 LONG_TTL = 600
 
 
-@pytest.fixture(params=["refused", "ignored"])
-def requests(request, monkeypatch):
+@pytest.fixture
+def requests(monkeypatch):
     """Record the path and the pinned cluster ID of each request."""
     build = _cluster.encode
     sent = []
 
     def record(member, timeline, path, *rest):
         sent.append((path, timeline.cluster_id))
-        data = build(member, timeline, path, *rest)
-        return data.replace(b"Tenure-Cluster-Id", b"Ignored") if request.param == "ignored" else data
+        return build(member, timeline, path, *rest)
 
     monkeypatch.setattr(_cluster, "encode", record)
     return sent
@@ -59,18 +54,8 @@ def second(member, tmp_path):
     second.kill()
 
 
-@pytest.fixture
-def bystanders(monkeypatch):
-    """Record the clusters that clients have found beside their own."""
-    note = Pin.note_bystander
-    found = []
-
-    def record(pin, timeline, refusal):
-        note(pin, timeline, refusal)
-        found.append(refusal.cluster_id)
-
-    monkeypatch.setattr(Pin, "note_bystander", record)
-    return found
+def bystanders(db):
+    return db._client._scopes.pin.timeline.bystanders
 
 
 def start(member):
@@ -268,6 +253,8 @@ def test_a_registration_replaces_its_restored_predecessor(first):
 
 def test_tooz_rejoins_its_groups_after_each_restore(first):
     require(importlib.util.find_spec("tooz"), "tooz")
+    from tooz.coordination import OperationTimedOut
+
     from tenure.tooz import ToozDriver
 
     driver = ToozDriver(b"me", urlsplit(f"tenure://{first.endpoint}"), {"ttl": [TTL]})
@@ -277,20 +264,25 @@ def test_tooz_rejoins_its_groups_after_each_restore(first):
     back_up(first)
     driver.update_capabilities(b"group", b"after").get()
 
-    # The second restore brings back a lease that the driver has already replaced.
+    def groups():
+        with contextlib.suppress(OperationTimedOut):
+            return driver.get_groups().get()
+
+    # The second restore brings back a lease that the driver has already replaced. It does not replace the
+    # first restore's cluster, so the driver follows it only after one TTL.
     for attempt in range(2):
         restore(first, f"--initial-cluster-token={attempt}")
         write(first, 1)
-        assert driver.get_groups().get() == [b"group"]
+        assert (eventually(groups) if attempt else groups()) == [b"group"]
         driver.heartbeat()
         assert driver.get_member_capabilities(b"group", b"me").get() == b"after"
     driver.stop()
 
 
-def test_a_cluster_that_is_behind_is_skipped(first, second):
+def test_another_cluster_is_skipped_while_an_endpoint_is_silent(first, second):
     with Client([first.endpoint, second.endpoint], timeout=1) as db:
         db.kv.put("k", "v")
-        both = f"cluster {cluster_id(second):x} .* cluster {cluster_id(first):x} .* restart the application"
+        both = f"expected cluster {cluster_id(first):x}, but found cluster {cluster_id(second):x}"
         changes = db.kv.watch("k")
         first.kill()
         with pytest.raises((Unavailable, OutcomeUnknown), match=both):
@@ -302,39 +294,29 @@ def test_a_cluster_that_is_behind_is_skipped(first, second):
         assert take(changes).pair.text == "later"
 
 
-def test_calls_and_streams_fail_if_no_endpoint_is_left(first):
-    back_up(first)
-    with Client(first.endpoint, timeout=PATIENCE) as db:
-        db.election("e").lead().stand().resign()
-        events = db.election("e").observe()
-        assert take(events).kind == "vacant"
-        changes = db.kv.watch("k")
-        restore(first, "--bump-revision=0", "--mark-compacted=false")
+def test_a_server_that_ignores_the_id_is_followed_after_one_ttl_and_also_back(first, second, monkeypatch):
+    """Like etcd, it also lacks the method of probes."""
+    build = _cluster.encode
+    monkeypatch.setattr(
+        _cluster, "encode", lambda *request: build(*request).replace(b"-Cluster-Id", b"-Ignored")
+    )
+    monkeypatch.setattr(_probes, "encode", lambda *request: build(*request).replace(b"/probe", b"/lacks"))
+    monkeypatch.setattr(_timeline, "_TTL_DEFAULT", 2)
 
-        for attempt in (lambda: db.kv.get("k"), lambda: db.kv.list("k"), lambda: take(events)):
-            with pytest.raises(ClusterChanged, match="restart the application"):
-                attempt()
-        with pytest.raises(Compacted, match="restart the application"):
-            take(changes)
-
-
-def test_a_client_never_returns_to_a_cluster_that_it_has_left(first, second):
-    write(second, 5)
+    write(second, 1)
     with contextlib.closing(Proxy(first.endpoint)) as proxy, Client(proxy.endpoint) as db:
-        db.kv.put("k", "first")
-        proxy.target = second.endpoint.split(":")
-        proxy.cut()
-        assert db.kv.get("k") is None
-
-        write(first, 10)
-        proxy.target = first.endpoint.split(":")
-        proxy.cut()
-        with pytest.raises(ClusterChanged, match="restart the application"):
-            db.kv.get("k")
+        assert db.kv.get("other") is None
+        for target, has_key in ((second, True), (first, False)):
+            proxy.target = target.endpoint.split(":")
+            proxy.cut()
+            with pytest.raises(ClusterChanged, match="for one TTL"):
+                db.kv.get("other")
+            eventually(lambda: not background(db.kv.get, "other").exception(PATIENCE))
+            assert bool(db.kv.get("other")) == has_key
 
 
 @pytest.mark.parametrize("opens_session", [False, True])
-def test_a_client_stays_with_its_cluster_while_that_serves(member, second, bystanders, opens_session):
+def test_a_client_stays_with_its_cluster_while_that_serves(member, second, opens_session):
     start(member)
     write(second, 20)
     with contextlib.closing(Proxy(member.endpoint)) as proxy:
@@ -342,40 +324,39 @@ def test_a_client_stays_with_its_cluster_while_that_serves(member, second, bysta
         db.kv.put("k", "own")
         if opens_session:
             db.lease(LONG_TTL).close()
-            eventually(lambda: bystanders)
+            eventually(lambda: bystanders(db))
 
     with db:
         assert db.kv.get("k").text == "own"
-        eventually(lambda: bystanders)
+        eventually(lambda: bystanders(db))
 
         # The other cluster is now known to be unrelated.
         member.kill()
-        with pytest.raises((Unavailable, OutcomeUnknown), match="restart the application"):
+        with pytest.raises((Unavailable, OutcomeUnknown), match="has served beside it"):
             db.kv.get("k")
 
 
-def test_a_client_waits_for_its_cluster_to_elect_a_leader(member, second, bystanders, monkeypatch):
+def test_a_client_waits_for_its_cluster_to_elect_a_leader(member, second, monkeypatch):
     results = [_probes.Probed(True, True, is_unready=True)] * 3
 
     async def probe(*arguments):
-        return results.pop() if results else await _probes.probe(*arguments)
+        probed = await _probes.probe(*arguments)
+        return results.pop() if results and probed.is_ready else probed
 
     start(member)
     write(second, 20)
-    monkeypatch.setattr("tenure._connection.split.probe", probe)
+    monkeypatch.setattr("tenure._connection.following.probe", probe)
     with contextlib.closing(Proxy(member.endpoint)) as proxy:
         db = Client([proxy.endpoint, second.endpoint, member.endpoint], ordered_endpoints=True)
         db.kv.put("k", "own")
 
     with db:
         db.kv.get("k")
-        eventually(lambda: bystanders)
+        eventually(lambda: bystanders(db))
         assert db.kv.get("k").text == "own"
 
 
-def test_a_client_follows_a_successor_once_its_own_cluster_has_stopped(
-    member, second, bystanders, monkeypatch
-):
+def test_a_client_follows_a_successor_although_its_own_cluster_serves(member, second, monkeypatch):
     decode = _responses._error_of
 
     def as_successor(told, headers):
@@ -386,11 +367,8 @@ def test_a_client_follows_a_successor_once_its_own_cluster_has_stopped(
     write(second, 20)
     monkeypatch.setattr(_responses, "_error_of", as_successor)
     with Client([member.endpoint, second.endpoint]) as db:
-        db.lease(LONG_TTL).close()
-        eventually(lambda: bystanders)
-
-        member.kill()
-        assert db.kv.get("other")
+        db.lease(LONG_TTL)
+        eventually(lambda: db.kv.get("other"))
 
 
 def test_nothing_is_granted_while_two_clusters_serve(member, second, caplog, monkeypatch):
@@ -474,8 +452,8 @@ def test_the_first_request_waits_only_for_an_address_that_cannot_be_a_member(
     assert (waited > 0.7, waited < 1.8) == (waits, True)
 
 
-def test_a_recreated_server_is_reported_until_it_is_ahead(member, caplog):
-    advice = "restore the data"
+def test_calls_fail_until_the_client_follows_a_recreated_server(member, caplog):
+    advice = "for one TTL"
     start(member)
     terms = []
     with Client(member.endpoint, ttl=10, timeout=PATIENCE) as db, db.register("web", port=1, ttl=TTL):
@@ -484,15 +462,13 @@ def test_a_recreated_server_is_reported_until_it_is_ahead(member, caplog):
         eventually(lambda: db.lock("job").inspect().waiters)
         background(db.election("e").run, lambda term: (terms.append(term), term.lost.wait()))
         eventually(lambda: terms)
-        events = db.election("e").observe()
-        take(events)
         changes = db.kv.watch("k")
 
         member.kill()
         shutil.rmtree(member.data)
         member.start("--initial-cluster-token=recreated")
 
-        for attempt in (lambda: db.kv.get("k"), lambda: waiter.result(PATIENCE), lambda: take(events)):
+        for attempt in (lambda: db.kv.get("k"), lambda: waiter.result(PATIENCE)):
             with pytest.raises(ClusterChanged, match=advice):
                 attempt()
         with pytest.raises(Compacted, match=advice):
@@ -500,7 +476,6 @@ def test_a_recreated_server_is_reported_until_it_is_ahead(member, caplog):
         eventually(lambda: not held.remaining)
         eventually(lambda: any("campaigning again" in line and advice in line for line in caplog.messages))
 
-        post("/v1/raise-revision", member.endpoint, above="2000000000000000")
         eventually(lambda: len(terms) == 2)
         resolver = db.resolve("web")
         eventually(lambda: resolver.all)

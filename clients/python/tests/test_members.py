@@ -224,7 +224,8 @@ def test_a_blocked_loop_is_no_silence(members: list[Scripted]) -> None:
                 time.sleep(0.3)  # noqa: ASYNC251
 
     asyncio.run(main())
-    assert [member.counts for member in members] == [{READ: 2}, {}, {}]
+    assert [member.counts[READ] for member in members] == [2, 0, 0]
+    assert not any(member.counts for member in members[1:])
 
 
 def test_closing_ends_probes_and_copies(members: list[Scripted]) -> None:
@@ -291,7 +292,9 @@ def test_ordered_or_single_endpoints_get_no_survey(
     elect(members, 1)
     with connect(members[:count], ordered_endpoints=is_ordered) as db:
         assert {serving(db) for _ in range(20)} == {0}
-    assert not any(member.counts[PROBE] for member in members)
+    # One probe asks which clusters this one replaces.
+    assert members[0].counts[PROBE] <= 1
+    assert not any(member.counts[PROBE] for member in members[1:])
 
 
 @pytest.mark.parametrize("first_wait", [0, 10 * PATIENCE], ids=["for a report", "in a call"])

@@ -171,6 +171,12 @@ def test_periods_follow_the_clock_of_the_fake_server(server: FakeServer, fake: C
         server.advance(HOUR)
 
 
+@pytest.mark.parametrize("options", [{"of": 2}, {"permits": 2, "of": 4}])
+def test_shared_semaphore_is_refused(fake: Client, options) -> None:
+    with pytest.raises(ValueError, match="shared cannot be combined"):
+        fake.lock("job", shared=True, **options)
+
+
 def test_invalid_settings_are_refused_before_any_request(fake: Client) -> None:
     for per in (0, -1, 0.5, 1.5, math.nan, math.inf):
         with pytest.raises(ValueError, match="whole number of seconds"):

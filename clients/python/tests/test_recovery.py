@@ -111,9 +111,9 @@ def test_the_drain_of_a_shutdown_is_retried_and_ignores_the_minimum(db, other, n
 
 def test_what_starts_during_an_outage_fails_or_keeps_trying(member, caplog):
     with Client(member.endpoint, timeout=1) as db:
-        for start in (lambda: db.resolve("web"), db.election("e").lead().stand):
-            with pytest.raises(Unavailable):
-                start()
+        assert not db.resolve("web").all
+        with pytest.raises(Unavailable):
+            db.election("e").lead().stand()
 
         election = db.election("e")
         background(election.run, lambda term: term.lost.wait())

@@ -100,10 +100,10 @@ def test_operator_can_request_release_and_depose_leader():
 
 def test_a_check_reports_a_changed_reason_once():
     async def main():
-        reasons, reports = ["refused", "refused", "404"], asyncio.Queue()
+        errors, reports = [OSError("refused"), OSError("reset"), KeyError("404")], asyncio.Queue()
 
         async def ask():
-            raise ValueError(reasons.pop(0))
+            raise errors.pop(0)
 
         check = Check(ask, every=0.001, timeout=20, failures=1)
         running = asyncio.ensure_future(check.run(lambda *report: reports.put_nowait(report)))
@@ -111,4 +111,6 @@ def test_a_check_reports_a_changed_reason_once():
         running.cancel()
         return found
 
-    assert asyncio.run(main()) == [("critical", "refused"), ("critical", "404")]
+    assert asyncio.run(main()) == [
+        ("critical", f"the check failed: {name}") for name in ("OSError", "KeyError")
+    ]

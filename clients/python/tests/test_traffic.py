@@ -46,8 +46,8 @@ def test_picks_follow_a_change_of_weights(db: Client, name: str) -> None:
 
     post("/v1/registry/set-instance", service=name, id="b", weight=5)
     post("/v1/registry/set-instance", service=name, id="a", weight=0)
-    eventually(lambda: [instance.weight for instance in resolver.all] == [0, 5])
-    assert all(resolver.pick() == resolver.all[1] for _ in range(100))
+    eventually(lambda: [instance.id for instance in resolver.all] == ["b"])
+    assert all(resolver.pick() == resolver.all[0] for _ in range(100))
 
 
 def test_the_steps_of_a_pick_do_not_grow_with_the_service(db: Client, name: str) -> None:

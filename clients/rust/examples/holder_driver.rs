@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::{Value, json};
-use tenure_client::{Client, Error, Held, Kv, Locked, Options, Session, Term};
+use tenure_client::proto::tenure::v1::election_event::Event;
+use tenure_client::{Client, Error, Held, Instance, Kv, Locked, Options, Session, Term};
 use tokio::runtime::Handle;
-use tokio::sync::{Mutex, mpsc};
+use tokio::sync::{Mutex, Notify, mpsc};
 use tokio::task::{AbortHandle, LocalSet, block_in_place, spawn_blocking, spawn_local};
 
 const TICK: Duration = Duration::from_millis(100);
@@ -31,7 +32,6 @@ struct JobControl {
 /// Executes one JSON command per line of standard input, until the input is closed.
 async fn serve() -> Result<(), Box<dyn std::error::Error>> {
     let mut owners = HashMap::new();
-    let mut instances = Vec::new();
     let mut jobs: HashMap<String, JobControl> = HashMap::new();
 
     while let Some(line) = spawn_blocking(|| std::io::stdin().lines().next()).await? {
@@ -62,8 +62,15 @@ async fn serve() -> Result<(), Box<dyn std::error::Error>> {
             }
             ("register", _) => {
                 let instance = owners[&client].client.registry().instance(text(&command["service"]), &client);
-                instances.push(spawn_local(instance.endpoint("", "127.0.0.1", 80).register()));
+                spawn_local(register(
+                    owners[&client].clone(),
+                    instance.endpoint("", "127.0.0.1", 80),
+                    client,
+                ));
             }
+            ("leave", _) => owners[&client].must_leave.notify_one(),
+            ("resolve", _) => drop(spawn_local(resolve(owners[&client].clone(), command))),
+            ("observe", _) => drop(spawn_local(observe(owners[&client].clone(), command))),
             ("start", _) => {
                 let (sender, operations) = mpsc::channel(16);
                 let job = Job::new(&command, operations);
@@ -97,6 +104,7 @@ struct Owner {
     client: Client,
     ttl: Duration,
     session: Mutex<Option<Session>>,
+    must_leave: Notify,
 }
 
 impl Owner {
@@ -117,7 +125,12 @@ impl Owner {
         if let Some(user) = command["user"].as_str() {
             client = client.as_user(user, text(&command["password"]));
         }
-        Ok(Owner { client, ttl: seconds(&command["ttl"]), session: Mutex::default() })
+        Ok(Owner {
+            client,
+            ttl: seconds(&command["ttl"]),
+            session: Mutex::default(),
+            must_leave: Notify::new(),
+        })
     }
 
     /// Returns the shared session, and opens a new one if there is none or it was lost.
@@ -202,6 +215,40 @@ async fn run(owner: Arc<Owner>, command: Value, job: Job) -> Result<(), Error> {
     locked.release().await
 }
 
+/// Keeps an instance registered until it is told to leave, or the registration ends.
+async fn register(owner: Arc<Owner>, instance: Instance, client: String) -> Result<(), Error> {
+    let registered = instance.register().await?;
+    tokio::select! {
+        () = owner.must_leave.notified() => emit(&client, "left", json!({ "text": format!("{:?}", registered.leave().await) })),
+        () = registered.replaced() => {
+            if let Some(error) = registered.error() {
+                emit(&client, "ended", json!({ "text": error.to_string() }));
+            }
+        }
+    }
+    Ok(())
+}
+
+async fn resolve(owner: Arc<Owner>, command: Value) {
+    let client = text(&command["client"]);
+    match owner.client.registry().resolve(&text(&command["service"])).await {
+        Ok(resolver) => emit(&client, "found", json!({ "token": resolver.instances().len() })),
+        Err(error) => emit(&client, "unsure", json!({ "text": error.to_string() })),
+    }
+}
+
+async fn observe(owner: Arc<Owner>, command: Value) -> Result<(), Error> {
+    let mut observer = owner.client.election(text(&command["election"])).observe();
+    loop {
+        let epoch = match observer.next().await? {
+            Event::Started(term) => term.epoch,
+            Event::Vacant(_) => 0,
+            _ => continue,
+        };
+        emit(&text(&command["client"]), "leader", json!({ "token": epoch }));
+    }
+}
+
 /// Stands for term after term, as a `stand` command describes, until the client is closed.
 async fn stand(owner: Arc<Owner>, command: Value) -> Result<(), Error> {
     let id = text(&command["job"]);
@@ -225,6 +272,7 @@ async fn stand(owner: Arc<Owner>, command: Value) -> Result<(), Error> {
 
 /// Works until the term is lost, or fails after the given time.
 async fn lead(job: &str, term: Term, fails_after: Duration) {
+    emit(job, "epoch", json!({ "token": term.epoch() }));
     emit(job, "enter", json!({ "token": term.token() }));
     if tokio::time::timeout(fails_after, term.lost()).await.is_err() {
         term.fail("the work failed");

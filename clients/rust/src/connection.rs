@@ -6,6 +6,7 @@
 //! failures  backoff                when a call is retried, and the error if it is not
 //! address  dialer  availability    members' names and addresses; how many members respond
 //! login  pin                       the user's token and the cluster's ID for each call
+//! following                        when the client moves to another cluster
 //! split                            endpoints that lead to two clusters
 //! multiplexer                      one stream for frequent acquisitions and releases
 //! feed                             streams that reconnect
@@ -24,6 +25,7 @@ pub(crate) mod dialer;
 pub(crate) mod error;
 pub(crate) mod failures;
 pub(crate) mod feed;
+pub(crate) mod following;
 pub(crate) mod hint;
 pub(crate) mod lifecycle;
 pub(crate) mod login;

@@ -91,7 +91,7 @@ pub use connection::availability::Availability;
 pub use connection::client::{Client, MemberStatus};
 pub use connection::clock::whole_seconds;
 pub use connection::dialer::connect_to_address;
-pub use connection::error::{CLUSTER_CHANGED, Error, TWO_CLUSTERS};
+pub use connection::error::{CLUSTER_CHANGED, Error, TWO_CLUSTERS, WRONG_CLUSTER};
 pub use connection::lifecycle::{ConnectionEvent, ConnectionState};
 pub use connection::login::Channel;
 pub use connection::options::Options;

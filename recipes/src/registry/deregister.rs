@@ -39,12 +39,13 @@ impl<P: Primitives> Registry<P> {
         &self,
         request: &DeregisterRequest,
     ) -> Result<Attempt<DeregisterResponse>, Failure> {
+        let state = self.read_instance_state(&request.service, &request.id, Vec::new()).await?;
         let respond = |revision, outcome: Outcome| DeregisterResponse {
             header: header(revision),
             outcome: outcome.into(),
+            shutdown_delay_s: state.shutdown_delay_s(),
         };
 
-        let state = self.read_instance_state(&request.service, &request.id, Vec::new()).await?;
         let Some(stored) = &state.stored else {
             let Some(revision) = self.deregister_absent(request, &state).await? else {
                 return Ok(Attempt::Retry);

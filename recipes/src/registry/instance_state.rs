@@ -24,6 +24,11 @@ pub(super) struct InstanceState {
 }
 
 impl InstanceState {
+    /// Returns the time for which the instance must keep its port open, if no member's DNS names it.
+    pub fn shutdown_delay_s(&self) -> i64 {
+        super::projection::shutdown_delay_s(&super::policy::decode(self.policy.as_ref()).projections)
+    }
+
     /// Returns the operator's settings, from the record or else from before the instance left.
     pub fn overrides(&self) -> InstanceOverrides {
         match (&self.stored, &self.saved_overrides) {

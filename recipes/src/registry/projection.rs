@@ -200,8 +200,21 @@ fn naming_value(Endpoint { host, port, .. }: &Endpoint) -> String {
 fn skydns_value(Endpoint { host, port, .. }: &Endpoint, weight: u32, config: &SkyDns) -> String {
     // CoreDNS reads a weight of 0 as unset, which means 100.
     let weight = weight.max(1);
-    let ttl_s = if config.ttl_s > 0 { config.ttl_s } else { DEFAULT_TTL_S };
+    let ttl_s = skydns_ttl_s(config);
     format!(r#"{{"host":"{host}","port":{port},"weight":{weight},"ttl":{ttl_s}}}"#)
+}
+
+fn skydns_ttl_s(config: &SkyDns) -> i64 {
+    if config.ttl_s > 0 { config.ttl_s } else { DEFAULT_TTL_S }
+}
+
+/// Returns the time for which a leaving instance must keep its port open under these projections.
+pub fn shutdown_delay_s(projections: &[Projection]) -> i64 {
+    let dns_ttls_s = projections.iter().filter_map(|projection| match projection.into.as_ref()? {
+        Into::Skydns(config) => Some(skydns_ttl_s(config)),
+        Into::Naming(_) => None,
+    });
+    tenure_proto::registry::shutdown_delay_s(dns_ttls_s.max())
 }
 
 /// Converts an instance id to a DNS label. An id that is not a valid label, or that looks like a

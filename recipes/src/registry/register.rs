@@ -104,7 +104,13 @@ impl<P: Primitives> Registry<P> {
         let create_revision = state.stored.as_ref().map_or(revision, |stored| stored.kv.create_revision);
         let alive = true;
         let instance = instance::from_record(&record, alive, create_revision, revision);
-        Ok(Attempt::Done(register_response(revision, Outcome::Registered, Some(instance), lease.ttl_s)))
+        Ok(Attempt::Done(register_response(
+            &state,
+            revision,
+            Outcome::Registered,
+            Some(instance),
+            lease.ttl_s,
+        )))
     }
 
     /// Applies the checks that concern only a registration that changes something.
@@ -189,7 +195,7 @@ impl<P: Primitives> Registry<P> {
             // An instance on a session's lease has no TTL of its own, which is reported as 0.
             ttl_s = if stored.has_own_lease() { renewed_ttl_s } else { 0 };
         }
-        Ok(Attempt::Done(register_response(*revision, outcome, instance, ttl_s)))
+        Ok(Attempt::Done(register_response(state, *revision, outcome, instance, ttl_s)))
     }
 
     /// Builds the record to store from the request and the instance's previous record.
@@ -398,10 +404,12 @@ fn continues(stored: &StoredInstance, registration: &Registration) -> bool {
 }
 
 fn register_response(
+    state: &InstanceState,
     revision: i64,
     outcome: Outcome,
     instance: Option<Instance>,
     ttl_s: i64,
 ) -> RegisterResponse {
-    RegisterResponse { header: header(revision), outcome: outcome.into(), instance, ttl_s }
+    let shutdown_delay_s = state.shutdown_delay_s();
+    RegisterResponse { header: header(revision), outcome: outcome.into(), instance, ttl_s, shutdown_delay_s }
 }

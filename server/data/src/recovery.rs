@@ -20,7 +20,7 @@ mod withheld;
 pub use holders::{HOLDER_TTL_MAX_S, Holders};
 pub(crate) use seed::SEED;
 pub use seed::{Flags, Seed, Source, is_unfinished, write_seed_file};
-pub use succession::{replaced_by_restore, replaces, supersedes};
+pub use succession::{replaced_by_restore, replaced_clusters, replaces, supersedes};
 pub use sync_keys::SyncKey;
 pub use timeline::{begin, copy_timeline, resume, stored_timeline};
 

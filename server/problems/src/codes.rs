@@ -180,6 +180,9 @@ codes! {
         "find the holder with `tenure why {}`; if it hangs, stop it or use `tenure break`";
     MemberUnstarted "member-unstarted" Warning Member
         "start it with an empty data directory, or run `tenure member remove {}`";
+    MisdirectedClients "misdirected-clients" Warning Member
+        "remove unused or foreign addresses from those clients' endpoints, and restart them; if this cluster \
+         has lost its data, restore that first";
     SharedNode "shared-node" Warning Cluster
         "move one of them to another node, and keep them apart, as with the chart's oneMemberPerNode";
     EvenVoters "even-voters" Warning Cluster

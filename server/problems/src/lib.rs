@@ -8,6 +8,7 @@ mod elections;
 mod forecast;
 mod locks;
 pub mod members;
+mod misdirected;
 mod refusals;
 mod services;
 
@@ -25,6 +26,7 @@ pub use codes::{Code, Kind, Severity};
 use elections::Elections;
 pub use forecast::Forecast;
 use locks::Locks;
+pub use misdirected::MisdirectedCalls;
 pub use refusals::Refusals;
 use services::Services;
 use tenure_recipes::layout::{

@@ -25,7 +25,7 @@ const FAILOVER_TIMEOUT_MS: u64 = 5_000;
 /// Pause of a client between two rounds of requests.
 const PAUSE: Duration = Duration::from_millis(50);
 /// Rate of a clock without drift.
-const EXACT_RATE_PPM: u64 = 1_000_000;
+pub const EXACT_RATE_PPM: u64 = 1_000_000;
 const TTL_S: i64 = 5;
 
 /// Observations of members and clients.
@@ -65,7 +65,7 @@ impl Cluster {
         system::set_now(0);
         let mut rng = Rng::seeded(seed);
 
-        let network = Network::new(MEMBERS, Rng::seeded(rng.next_u64()));
+        let network = Network::new(MEMBERS + config.hosts, Rng::seeded(rng.next_u64()));
         for from in 0..MEMBERS {
             for to in 0..MEMBERS {
                 network.delay(from, to, delay_ms);

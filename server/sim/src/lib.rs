@@ -31,6 +31,8 @@ mod journal;
 mod lost_disks;
 mod member;
 mod network;
+#[cfg(test)]
+mod other_clusters;
 mod panics;
 #[cfg(test)]
 mod peer_secret;

@@ -41,6 +41,10 @@ pub const HUNG: u64 = u64::MAX;
 pub struct ClusterConfig {
     pub cluster: ClusterId,
     pub founders: BTreeMap<u64, Vec<String>>,
+    /// The clusters that this one has replaced, as by a recovery.
+    pub replaces: Vec<u64>,
+    /// Number of hosts for applications in the network of a [`Cluster`](crate::cluster::Cluster).
+    pub hosts: usize,
     pub heartbeat: Duration,
     pub election: Duration,
     /// Members pass the admission to the cluster, and serve the gRPC API.
@@ -57,6 +61,8 @@ impl ClusterConfig {
         ClusterConfig {
             cluster: ClusterId(0xc1),
             founders,
+            replaces: Vec::new(),
+            hosts: 0,
             heartbeat: HEARTBEAT,
             election: ELECTION,
             is_complete: false,

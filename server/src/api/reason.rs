@@ -105,8 +105,8 @@ pub fn stale_guard() -> Status {
     with_reason(Code::FailedPrecondition, Reason::StaleToken.name(), text, HashMap::new())
 }
 
-/// Returns the status of a call for cluster `expected` at a member of cluster `own`. The revision
-/// lets the client tell a recovered cluster from an outdated one, and `successor` from an unrelated one.
+/// Returns the status of a call for cluster `expected` at a member of cluster `own`. `successor`
+/// says that `own` replaces it.
 pub fn cluster_changed(expected: u64, own: u64, revision: Revision, is_successor: bool) -> Status {
     let text = format!(
         "tenure: the request is for cluster {expected:x}, but this member belongs to cluster {own:x}; \

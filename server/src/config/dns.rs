@@ -36,9 +36,16 @@ pub enum Names {
 impl Names {
     /// Returns whether the service or election `name` may be resolved over DNS.
     pub fn exposes(&self, name: &str, auth_enabled: bool) -> bool {
+        self.prefixes(auth_enabled).iter().any(|prefix| name.starts_with(prefix))
+    }
+
+    /// Returns the prefixes of the exposed names.
+    pub fn prefixes(&self, auth_enabled: bool) -> &[String] {
+        static ALL: [String; 1] = [String::new()];
         match self {
-            Names::AllUnlessAuthEnabled => !auth_enabled,
-            Names::StartingWith(prefixes) => prefixes.iter().any(|prefix| name.starts_with(prefix)),
+            Names::AllUnlessAuthEnabled if auth_enabled => &[],
+            Names::AllUnlessAuthEnabled => &ALL,
+            Names::StartingWith(prefixes) => prefixes,
         }
     }
 }

@@ -68,6 +68,8 @@ pub struct ChangeSettings {
     pub token: String,
     /// Peer URLs of the first members, if this member is one of them.
     pub founders: BTreeMap<u64, Vec<String>>,
+    /// `None` if this member serves no DNS.
+    pub dns_names: Option<crate::config::Names>,
     /// A member that does not respond for this long counts as disconnected: one election timeout.
     pub election_timeout: Duration,
     /// Timeout of a change.

@@ -117,7 +117,7 @@ impl MemberChecks {
                 },
             ));
 
-            let applied = probes.get(&id).copied().flatten().map(|probed| probed.applied);
+            let applied = probes.get(&id).and_then(Option::as_ref).map(|probed| probed.applied);
             listed.push(Member { id, name, peer_urls, is_learner, applied, has_sent_facts, facts });
         }
         listed.sort_by(|one, other| one.name.cmp(&other.name));

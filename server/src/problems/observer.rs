@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tenure_problems::clocks::{self, Reading};
-use tenure_problems::{Code, Forecast, Problem, members, within};
-use tenure_proto::internal::{MemberFacts, Observation};
+use tenure_problems::{Code, Forecast, MisdirectedCalls, Problem, members, within};
+use tenure_proto::internal::{DnsNames, MemberFacts, Observation};
 use tokio::sync::Mutex;
 
 use super::cached::{Cached, Responses};
@@ -24,6 +24,8 @@ use crate::runtime::simulation;
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of outages of each other member whose times are kept.
 const OUTAGES_KEPT: usize = 8;
+/// Time that a registration waits for a member that has never been probed.
+const FIRST_PROBE_PATIENCE: Duration = Duration::from_millis(250);
 
 const CONNECTED: (&str, &str) =
     ("tenure_peer_connected", "Whether all connections that a failover would need are open to the peer.");
@@ -40,6 +42,9 @@ pub struct Observer {
     probes: Cached<Probed>,
     state: Arc<Mutex<State>>,
     latest: parking_lot::Mutex<MemberFacts>,
+    /// The last known names of each member's DNS; `None` if it has never told them.
+    dns_names: parking_lot::Mutex<BTreeMap<u64, Option<DnsNames>>>,
+    misdirected: parking_lot::Mutex<MisdirectedCalls>,
 }
 
 struct State {
@@ -86,6 +91,8 @@ impl Observer {
             probes,
             state: Arc::new(Mutex::new(state)),
             latest: parking_lot::Mutex::default(),
+            dns_names: parking_lot::Mutex::default(),
+            misdirected: parking_lot::Mutex::default(),
         }
     }
 
@@ -106,7 +113,31 @@ impl Observer {
 
     /// Returns the state of each member that responds.
     pub async fn probe(&self, patience: Duration) -> Responses<Probed> {
-        self.probes.get(&self.members.ids(), patience).await
+        let ids = self.members.ids();
+        let responses = self.probes.get(&ids, patience).await;
+
+        let mut dns_names = self.dns_names.lock();
+        dns_names.retain(|id, _| ids.contains(id));
+        for id in ids {
+            let known = dns_names.entry(id).or_default();
+            if let Some(Some(probed)) = responses.get(&id) {
+                known.clone_from(&probed.dns_names);
+            }
+        }
+        responses
+    }
+
+    /// Returns false if it is known that no member's DNS exposes `name`.
+    pub async fn may_be_in_dns(&self, name: &str) -> bool {
+        if self.members.ids().iter().any(|id| !self.dns_names.lock().contains_key(id)) {
+            self.probe(FIRST_PROBE_PATIENCE).await;
+        }
+        let exposes = |names: &DnsNames| names.prefixes.iter().any(|prefix| name.starts_with(prefix));
+        self.dns_names.lock().values().any(|names| names.as_ref().is_none_or(exposes))
+    }
+
+    pub fn record_misdirected_call(&self, cluster: u64) {
+        self.misdirected.lock().record(cluster, self.clock.now_ms());
     }
 
     /// Returns the facts, and whether all members were probed, or `None` during shutdown. If others
@@ -128,6 +159,7 @@ impl Observer {
             problems.extend(this.failing_tasks());
             problems.extend(this.protection.problem());
             problems.extend(this.protection.ignored_password());
+            problems.extend(this.misdirected.lock().problem(&this.name, this.clock.now_ms()));
             problems.extend(this.examine_links(&mut state, &responses));
             problems.extend(this.examine_clocks(&mut state, &responses));
 

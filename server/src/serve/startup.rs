@@ -328,6 +328,7 @@ fn node_settings(
         token: identity.token.clone(),
         name: config.name.clone(),
         client_urls: config.advertise_client_urls.iter().map(ToString::to_string).collect(),
+        dns_names: (!config.dns.listen.is_empty()).then(|| config.dns.names.clone()),
         founders: match identity.origin {
             Origin::Founded => identity.first_members.clone(),
             Origin::Joined => BTreeMap::new(),

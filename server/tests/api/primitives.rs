@@ -25,6 +25,7 @@ fn settings(member: MemberId) -> Settings {
         token: "alone".into(),
         name: "m".into(),
         client_urls: vec!["http://127.0.0.1:1".into()],
+        dns_names: None,
         founders: [(member.0, vec!["http://127.0.0.1:2".to_owned()])].into(),
         heartbeat: ELECTION_TIMEOUT / 10,
         election: ELECTION_TIMEOUT,

@@ -29,6 +29,7 @@ fn settings() -> Settings {
         token: "etcd-cluster".into(),
         name: "alone".into(),
         client_urls: vec!["http://127.0.0.1:2379".into()],
+        dns_names: None,
         founders: BTreeMap::from([(MEMBER.0, vec!["http://127.0.0.1:2380".into()])]),
         heartbeat: Duration::from_millis(100),
         election: Duration::from_secs(1),

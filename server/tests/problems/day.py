@@ -30,6 +30,7 @@ STAGED_ELSEWHERE = {
     "lock-api-conflict",
     "member-lagging",
     "member-unstarted",
+    "misdirected-clients",
     "mixed-versions",
     "old-backup",
     "outdated-sync-key",
@@ -147,6 +148,7 @@ def failing_instances(stage: Stage, sessions: dict[str, str]) -> None:
     stage.expect("service-unstable looping")
     stage.stop("looping", "a")
     stage.expect()
+    stage.tenure("retire service looping")
 
 
 def services_and_elections(stage: Stage) -> None:
@@ -207,6 +209,7 @@ def failing_leaders(stage: Stage) -> None:
 
     stage.call("/v1/sessions/close", session=session)
     stage.expect()
+    stage.tenure("retire election looping")
 
 
 def wrong_clock(stage: Stage) -> None:

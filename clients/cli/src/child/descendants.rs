@@ -165,13 +165,18 @@ pub fn survivor_warning(survivors: &[Process]) -> Option<String> {
 /// Returns all running descendants, parents before their children. The list is empty unless
 /// [`can_list_descendants`] is true.
 pub fn descendants() -> Vec<Process> {
+    descendants_of(getpid())
+}
+
+/// Does [`descendants`] for another process.
+pub fn descendants_of(ancestor: Pid) -> Vec<Process> {
     if !can_list_descendants() {
         return Vec::new();
     }
 
     let mut remaining = list_processes();
     let mut found: Vec<Process> = Vec::new();
-    let mut parent = getpid().as_raw_nonzero().get();
+    let mut parent = ancestor.as_raw_nonzero().get();
 
     // Search breadth-first, with `found` as the queue.
     for next in 0.. {

@@ -24,8 +24,6 @@ pub struct Patience {
     reported: Option<Option<String>>,
     /// The failure of the previous attempt, if a member responded.
     last_refusal: Option<Failure>,
-    /// When a wait last ended at another cluster.
-    met_other_cluster: Option<Instant>,
 }
 
 impl Patience {
@@ -39,7 +37,6 @@ impl Patience {
             is_candidate: false,
             reported: None,
             last_refusal: None,
-            met_other_cluster: None,
         }
     }
 
@@ -74,15 +71,6 @@ impl Patience {
         let has_lapsed = matches!(error, Error::Lost(_));
         if session.check().is_err() || !(has_lapsed || self.outlasts(&error)) {
             return Err(error);
-        }
-
-        // Give up if the error of another cluster repeats soon. A client that can follow that cluster
-        // gets it only once, and any other needs a restart.
-        if error.reason() == tenure_client::CLUSTER_CHANGED {
-            let previous = self.met_other_cluster.replace(Instant::now());
-            if previous.is_some_and(|time| time.elapsed() < 5 * REFUSAL_PAUSE) {
-                return Err(error);
-            }
         }
 
         self.is_limited = !self.is_candidate && is_denied(&error);

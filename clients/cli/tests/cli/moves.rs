@@ -1,6 +1,8 @@
 //! Tests that transfers and drains of hosts move a leader only if another candidate can take over.
 
 use rustix::process::Signal;
+use serde_json::json;
+use tenure_harness::post;
 
 use crate::elections::{election, stand, wait_for_leader};
 use crate::fixture::running::{Running, until};
@@ -50,9 +52,14 @@ fn transfer_leaves_the_leader_alone_if_a_replica_has_just_died() {
 #[test]
 fn drain_moves_a_leader_by_an_alias_and_names_the_locks() {
     let member = Single::start(&[]);
-    let _web = start(&member, "register web --host 127.0.0.7 --port 80 --label host=node-7");
+    let endpoints = json!([{"host": "192.0.2.7", "port": 80}]);
+    let web = json!({
+        "service": "web", "id": "1", "machine": "node-7", "incarnation": 1, "ttl_s": 600, "endpoints": endpoints
+    });
+    let request = json!({"registration": web, "health": "HEALTH_PASSING"});
+    post(member.server.launch.client_port, "/v1/registry/register", &request.to_string());
     let _lock = start(&member, "lock nightly -- sleep 600");
-    let _a = stand(&member, "a", &["--value", "127.0.0.7:5432", "--label=host=pod-a"]);
+    let _a = stand(&member, "a", &["--value", "192.0.2.7:5432", "--label=host=pod-a"]);
     wait_for_leader(&member, "a");
     until("the rest runs", || {
         printed(&member.run("ls hosts")).contains("node-7") && member.ok("ls locks").contains("nightly")

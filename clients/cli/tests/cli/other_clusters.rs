@@ -12,7 +12,6 @@ use crate::fixture::single::Single;
 
 /// The TTL must outlast a restart of the server.
 const JOB: &str = "--ttl 15s -- sh -c 'echo started; exec sleep 600'";
-const ADVICE: &str = "restore the data";
 
 /// A running subcommand, with all its output in a file.
 struct Logged {
@@ -63,7 +62,7 @@ fn commands_are_not_run_while_two_clusters_serve() {
 
 #[test]
 #[ignore = "takes too long for the default run"]
-fn commands_end_at_a_recreated_server_or_report_it_until_it_is_ahead() {
+fn holders_and_readers_end_at_a_recreated_server_and_the_others_follow() {
     let mut single = Single::start(&[]);
     let dir = tempfile::tempdir().unwrap();
     let (template, rendered) = (dir.path().join("template"), dir.path().join("rendered"));
@@ -93,18 +92,14 @@ fn commands_end_at_a_recreated_server_or_report_it_until_it_is_ahead() {
     single.server.launch.extra_flags.push("--initial-cluster-token=recreated".into());
     single.server.restart();
 
-    for logged in holders.iter().chain(&waiters).chain([&watch, &register, &render]) {
-        logged.wait_for(ADVICE);
-    }
+    single.ok("put key new");
     assert_eq!(holders.map(|holder| holder.running.wait_exit_code()), [76, 76]);
-    assert_eq!(waiters.map(|waiter| waiter.running.wait_exit_code()), [77, 77]);
-    assert_eq!(watch.running.wait_exit_code(), 1);
-    assert!(is_rendered("old"));
-
-    single.ok("lock first -- true");
-    for _ in 0..50 {
-        single.ok("put key new");
-    }
+    waiters.iter().for_each(|waiter| waiter.wait_for("started"));
     until("the instance is registered again", || single.run("show web").status.success());
-    until("the new value is rendered", || is_rendered("new"));
+    drop(register);
+
+    assert_eq!(watch.running.wait_exit_code(), 1);
+    render.wait_for("the files were left as they are");
+    assert_eq!(render.running.wait_exit_code(), 1);
+    assert!(is_rendered("old"));
 }

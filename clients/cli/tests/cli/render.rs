@@ -163,6 +163,25 @@ fn failed_reload_is_retried_by_this_run_and_by_the_next() {
 
 #[test]
 #[cfg(target_os = "linux")]
+#[ignore = "takes too long for the default run"]
+fn hanging_reload_is_killed_with_its_children_after_a_minute() {
+    let setup = Setup::start();
+    let pair = setup.template("app", "text");
+    let reload = "sleep 600 & wait";
+
+    let started = std::time::Instant::now();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_tenure"));
+    // The output ends only when the child, which has inherited it, has ended too.
+    let output = command.args(setup.args(&["render", "--once", &pair, "--", "sh", "-c", reload])).output();
+    let output = output.unwrap();
+
+    assert!(started.elapsed().as_secs() < 600, "the child has outlived the command");
+    assert_eq!(output.status.code(), Some(1));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("sh did not finish within 1m"), "{output:?}");
+}
+
+#[test]
+#[cfg(target_os = "linux")]
 fn half_written_template_is_not_rendered() {
     let setup = Setup::start();
     let pair = setup.template("app", "old");

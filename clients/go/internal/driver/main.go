@@ -35,6 +35,7 @@ type command struct {
 	WriteAfter                                  *float64 `json:"write_after"`
 	FailsAfter                                  float64  `json:"fails_after"`
 	FinalRank                                   int64    `json:"final_rank"`
+	RetryFailed                                 bool     `json:"retry_failed"`
 }
 
 type event struct {
@@ -53,6 +54,9 @@ type job struct {
 	client         *tenure.Client
 	nest           chan struct{}
 }
+
+// instances has the registration of each client.
+var instances sync.Map
 
 func main() {
 	clients := map[string]*tenure.Client{}
@@ -79,6 +83,12 @@ func main() {
 			go shutDown(clients[c.Client], c)
 		case "register":
 			go register(clients[c.Client], c)
+		case "leave":
+			go leave(c)
+		case "resolve":
+			go resolve(clients[c.Client], c)
+		case "observe":
+			go observe(clients[c.Client], c)
 		case "stand":
 			go stand(clients[c.Client], c)
 		case "start":
@@ -127,14 +137,46 @@ func shutDown(client *tenure.Client, c command) {
 
 func register(client *tenure.Client, c command) {
 	instance := tenure.Instance{Service: c.Service, ID: c.Client, Host: "127.0.0.1", Port: 80}
-	if _, err := client.Register(context.Background(), instance); err != nil {
+	registered, err := client.Register(context.Background(), instance)
+	if err != nil {
 		log.Printf("cannot register %s: %v", c.Client, err)
+		return
+	}
+
+	instances.Store(c.Client, registered)
+	<-registered.Replaced()
+	emit(c.Client, event{Kind: "ended", Text: registered.Err().Error()})
+}
+
+func leave(c command) {
+	registered, _ := instances.Load(c.Client)
+	emit(c.Client, event{Kind: "left", Text: fmt.Sprint(registered.(*tenure.Registered).Leave(context.Background()))})
+}
+
+func resolve(client *tenure.Client, c command) {
+	resolver, err := client.Resolve(context.Background(), c.Service)
+	if err != nil {
+		emit(c.Client, event{Kind: "unsure", Text: err.Error()})
+		return
+	}
+	defer resolver.Close()
+	emit(c.Client, event{Kind: "found", Token: int64(len(resolver.All()))})
+}
+
+func observe(client *tenure.Client, c command) {
+	for told := range client.Election(c.Election).Observe(context.Background()) {
+		switch told.Kind {
+		case tenure.Started:
+			emit(c.Client, event{Kind: "leader", Token: told.Leader.Epoch})
+		case tenure.Vacant:
+			emit(c.Client, event{Kind: "leader"})
+		}
 	}
 }
 
 // stand campaigns for term after term, until the client is closed or the work fails.
 func stand(client *tenure.Client, c command) {
-	candidate := tenure.Candidate{ID: c.Job, Priority: c.Priority}
+	candidate := tenure.Candidate{ID: c.Job, Priority: c.Priority, RetryFailed: c.RetryFailed}
 	if c.FinalRank != 0 {
 		candidate.LiveRank = func(context.Context) (int64, error) { return c.FinalRank, nil }
 		candidate.FinalRank = func(_ context.Context, endedEpoch int64) (int64, error) {
@@ -147,6 +189,7 @@ func stand(client *tenure.Client, c command) {
 	}
 
 	err := client.Election(c.Election).Run(context.Background(), candidate, func(ctx context.Context, term *tenure.Term) error {
+		emit(c.Job, event{Kind: "epoch", Token: term.Epoch()})
 		emit(c.Job, event{Kind: "enter", Token: term.Token()})
 		defer emit(c.Job, event{Kind: "exit"})
 

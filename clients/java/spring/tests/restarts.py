@@ -74,6 +74,7 @@ def main() -> None:
             properties = [
                 "--spring.main.web-application-type=none",
                 f"--tenure.endpoints={members.endpoints}",
+                "--tenure.shedlock-prefix=shedlock/",
                 f"--tenure.ttl={TTL_S}s",
                 "--tenure.shutdown-grace=5m",
                 "--spring.task.scheduling.pool.size=2",

@@ -3,11 +3,11 @@
 
 import { afterReading, now } from "../clock.js";
 import { Latch, type Stops, waitAny } from "../latch.js";
+import type { Follower } from "./following.js";
 import type { Member } from "./member.js";
 import type { Members } from "./members.js";
 import { sendProbe } from "./probe.js";
 import { decode, WrongCluster } from "./response.js";
-import type { Split } from "./split.js";
 import type { Pin } from "./timeline.js";
 
 const PATIENCE_MIN_MS = 250;
@@ -56,7 +56,7 @@ export class Chooser {
   constructor(
     private readonly members: Members,
     private readonly pin: Pin,
-    private readonly split: Split,
+    private readonly follower: Follower,
     private readonly closed: Latch,
     private readonly isOrdered: boolean,
   ) {}
@@ -178,7 +178,7 @@ export class Chooser {
       if (reply.status === 200) return { ready: false, ...(JSON.parse(reply.body) as Probe) };
 
       const { result } = decode(reply);
-      if (result instanceof WrongCluster) void this.split.confirm(member, timeline, result);
+      if (result instanceof WrongCluster) this.follower.consider(member, timeline, result);
       return undefined;
     } catch {
       return undefined;

@@ -13,6 +13,7 @@ import {
 } from "../errors.js";
 import { isStopped, join, Latch, type Stops, throwIfStopped, waitAny } from "../latch.js";
 import { Chooser } from "./chooser.js";
+import { Follower } from "./following.js";
 import type { Limits, Member } from "./member.js";
 import { Members } from "./members.js";
 import { decode, Fault, type Message, type Reply, WrongCluster } from "./response.js";
@@ -53,6 +54,8 @@ interface Stream<T> {
   onMessage(message: T): void;
   /** Called before each reopening, with the error if it is more than a failure of one member. */
   onBreak?(error: unknown): void;
+  /** Returns the time to wait before the stream is opened in this timeline. */
+  delayMs?(timeline: Timeline): number;
 }
 
 interface Attempt extends Limits, AttemptOptions {
@@ -72,15 +75,23 @@ export class Cluster {
   lastFailure = "no response";
   hasLoggedIn = false;
   readonly #pin = new Pin();
+  readonly #follower: Follower;
   readonly #slots = new Slots();
   readonly #releaseSlots = new Slots();
 
   constructor(readonly settings: Settings) {
     this.members = new Members(settings);
-    this.split = new Split(this.members, this.#pin, this.closed, (stops) =>
+    this.#follower = new Follower(this.members, this.#pin, settings, this.closed);
+    this.split = new Split(this.members, this.#pin, this.#follower, this.closed, (stops) =>
       this.call<MemberList>("/v3/cluster/member/list", {}, { stops }),
     );
-    this.chooser = new Chooser(this.members, this.#pin, this.split, this.closed, settings.orderedEndpoints);
+    this.chooser = new Chooser(
+      this.members,
+      this.#pin,
+      this.#follower,
+      this.closed,
+      settings.orderedEndpoints,
+    );
     this.closed.onSet(() => this.members.close());
   }
 
@@ -177,6 +188,9 @@ export class Cluster {
     const faults = new Map<Member, Fault>();
 
     for (let failures = 0; !isStopped(stream.stops); failures++) {
+      const delayMs = stream.delayMs?.(this.timeline) ?? 0;
+      if (delayMs > 0 && (await waitAny(stream.stops, delayMs))) return;
+
       const opened = now();
       const ended = this.timeline.ended;
       const limits = {
@@ -190,6 +204,7 @@ export class Cluster {
       if (isStopped(stream.stops)) return;
 
       if (now() - opened > stream.silenceMs) failures = 0;
+      if (ended.isSet) faults.clear();
       if (error instanceof Fault) this.lastFailure = error.message;
       const refusal = error instanceof Fault || ended.isSet ? this.#commonFailure(faults, false) : error;
       stream.onBreak?.(refusal);
@@ -268,6 +283,7 @@ export class Cluster {
       return all.every(isHopeless) ? faults.get(failed[0]!) : undefined;
     };
 
+    if (this.timeline.stranded && faults.size > 0) return this.timeline.stranded;
     const foreign = find("foreign");
     if (foreign) return new ClusterChangedError(foreign.message);
     const untrusted = find("untrusted");
@@ -285,25 +301,12 @@ export class Cluster {
     try {
       return await this.#send(member, timeline, path, request, headers, attempt);
     } catch (error) {
-      if (!(error instanceof WrongCluster) || timeline.ended.isSet) throw error;
+      if (!(error instanceof WrongCluster)) throw error;
 
-      // The decision continues if this attempt gives up.
-      await join(this.#considerMove(member, timeline, error), attempt.stops, attempt.giveUp - now());
-      throw error;
+      if (error.mayBeDone) timeline.ignorers.set(member, error);
+      this.#follower.consider(member, timeline, error);
+      throw timeline.ended.isSet ? error : timeline.rejection(error.clusterId, error.mayBeDone);
     }
-  }
-
-  /** Follows the cluster of a member that has refused the pinned ID, or throws the reason not to. */
-  async #considerMove(member: Member, timeline: Timeline, refusal: WrongCluster): Promise<void> {
-    const { clusterId, revision } = refusal;
-    const serves = this.split.confirm(member, timeline, refusal);
-    const objection =
-      this.#pin.objectionTo(clusterId, revision) ??
-      ((await serves) ? "although the first still serves" : undefined);
-    if (timeline.ended.isSet || this.closed.isSet) return;
-
-    if (objection) throw this.#pin.rejection(clusterId, objection, false);
-    this.#pin.observe({ clusterId, revision, result: refusal });
   }
 
   async #send(
@@ -337,7 +340,8 @@ export class Cluster {
   /** Returns a reply's message if it belongs to `timeline`, and throws its error otherwise. */
   #accept(timeline: Timeline, reply: Reply): Message {
     const decoded = decode(reply);
-    this.#pin.observe(decoded);
+    timeline.observe(decoded);
+    if (decoded.clusterId) this.#follower.inquire(timeline);
 
     if (decoded.result instanceof Error) {
       const mayLogIn = decoded.result instanceof Fault && this.settings.credentials;

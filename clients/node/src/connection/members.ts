@@ -57,13 +57,21 @@ export class Members {
 
   /** Returns the number of addresses. Of a name with both IP versions, only one version counts. */
   countServers(): number {
-    let count = 0;
-    for (const endpoint of this.#settings.endpoints) {
-      const members = this.all.filter((member) => member.endpoint === endpoint);
-      const ipv6 = members.filter((member) => isIP(member.address) === 6).length;
-      count += Math.max(ipv6, members.length - ipv6);
-    }
-    return count;
+    return this.#settings.endpoints.reduce((count, endpoint) => count + this.#countServersOf(endpoint), 0);
+  }
+
+  /** Returns whether `members` has all addresses of each endpoint, in one IP version at least. */
+  isCoveredBy(members: Set<Member>): boolean {
+    return this.#settings.endpoints.every((endpoint) => {
+      const covered = this.all.filter((member) => member.endpoint === endpoint && members.has(member));
+      return covered.length >= this.#countServersOf(endpoint);
+    });
+  }
+
+  #countServersOf(endpoint: Endpoint): number {
+    const members = this.all.filter((member) => member.endpoint === endpoint);
+    const ipv6 = members.filter((member) => isIP(member.address) === 6).length;
+    return Math.max(ipv6, members.length - ipv6);
   }
 
   /** Moves on from a member that has failed, unless another call has done so. */

@@ -18,7 +18,7 @@ interface Status extends Record<string, unknown> {
   code?: number;
   grpc_code?: number;
   message?: string;
-  details?: { reason?: string; metadata?: { cluster_id?: string; revision?: string; successor?: string } }[];
+  details?: { reason?: string; metadata?: { cluster_id?: string; successor?: string } }[];
 }
 
 type Retry = "here" | "elsewhere" | "login" | "never";
@@ -36,16 +36,16 @@ export class Fault extends Error {
   }
 }
 
-/** A member of another cluster has refused a request for the pinned one. */
+/** A member of another cluster has refused a request for the pinned one or, as etcd does, executed it. */
 export class WrongCluster extends Fault {
   constructor(
     message: string,
     readonly clusterId: bigint,
-    readonly revision: bigint,
-    /** That cluster was recovered from the pinned one. */
+    /** That cluster replaces the pinned one. */
     readonly isSuccessor: boolean,
+    mayBeDone = false,
   ) {
-    super(message, false);
+    super(message, mayBeDone);
   }
 }
 
@@ -56,7 +56,6 @@ const REASONS_NOT_SERVED = ["NO_LEADER", "NO_QUORUM", "OVERLOADED", "NOT_SERVING
 export interface Decoded {
   /** 0 unless the reply has a header that names its cluster. */
   clusterId: bigint;
-  revision: bigint;
   result: Message | Error;
   /** The error is a proxy's page, which means an outage if the client has reached its cluster before. */
   isPage?: boolean;
@@ -72,7 +71,7 @@ export function decode(reply: Reply): Decoded {
     if (!evidence || typeof evidence !== "object") return decodePage(reply);
 
     const result = parsed.result ?? parsed;
-    return { clusterId: BigInt(result.header?.cluster_id ?? 0), revision: revisionOf(result), result };
+    return { clusterId: BigInt(result.header?.cluster_id ?? 0), result };
   } catch {
     // No member sends such a body.
     return decodePage(reply);
@@ -91,9 +90,8 @@ function decodeStatus(status: Status, reply: Reply): Decoded {
   const { reason = "", metadata } = status.details?.[0] ?? {};
   if (reason === "CLUSTER_CHANGED") {
     const clusterId = BigInt(`0x${metadata?.cluster_id ?? 0}`);
-    const revision = BigInt(metadata?.revision ?? 0);
     const isSuccessor = metadata?.successor !== undefined;
-    return { clusterId: 0n, revision: 0n, result: new WrongCluster(text, clusterId, revision, isSuccessor) };
+    return { clusterId: 0n, result: new WrongCluster(text, clusterId, isSuccessor) };
   }
 
   const hint = readHint(status) ?? readHint(reply.headers) ?? inferFromStatus(code, text, reason);
@@ -115,7 +113,7 @@ function decodePage({ status, headers, body }: Reply): Decoded {
 
 function failure([retry, mayBeDone]: Hint, refusal: RefusedError): Decoded {
   const result = retry === "never" ? refusal : new Fault(refusal.message, mayBeDone, retry);
-  return { clusterId: 0n, revision: 0n, result };
+  return { clusterId: 0n, result };
 }
 
 function readHint(fields: Record<string, unknown>): Hint | undefined {

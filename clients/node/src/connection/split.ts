@@ -5,10 +5,10 @@ import { after, now } from "../clock.js";
 import { RefusedError } from "../errors.js";
 import { join, Latch, type Stops, waitAny } from "../latch.js";
 import { type Endpoint, parseEndpoints } from "./endpoint.js";
+import type { Follower } from "./following.js";
 import type { Member } from "./member.js";
 import type { Members } from "./members.js";
-import { sendProbe } from "./probe.js";
-import { decode, type Reply, WrongCluster } from "./response.js";
+import { probe } from "./probe.js";
 import { type Pin, Timeline } from "./timeline.js";
 
 export const TWO_CLUSTERS = "TWO_CLUSTERS";
@@ -34,6 +34,7 @@ export class Split {
   constructor(
     private readonly members: Members,
     private readonly pin: Pin,
+    private readonly follower: Follower,
     private readonly closed: Latch,
     private readonly listMembers: (stops: Stops) => Promise<MemberList>,
   ) {}
@@ -47,8 +48,8 @@ export class Split {
     const probes = (this.#probes = new Map<Endpoint, Promise<unknown>>());
     for (const { endpoint } of this.members.all) {
       if (probes.has(endpoint)) continue;
-      const probe = this.#compare(endpoint, timeline).finally(() => probes.delete(endpoint));
-      probes.set(endpoint, probe);
+      const comparison = this.#compare(endpoint, timeline).finally(() => probes.delete(endpoint));
+      probes.set(endpoint, comparison);
     }
   }
 
@@ -64,21 +65,11 @@ export class Split {
     if (suspects.length > 0) await join(Promise.all(suspects.map((one) => this.#verify(one))), stops);
   }
 
-  /** Returns whether the pinned cluster serves although `member` has refused its ID, and records that. */
-  async confirm(member: Member, timeline: Timeline, refusal: WrongCluster): Promise<boolean> {
-    member.isSuspect = true;
-    if (this.pin.unrelated.has(refusal.clusterId)) return false;
-
-    const serves = (await this.#sharedReady(timeline, member)) !== undefined;
-    if (serves && !timeline.ended.isSet && !refusal.isSuccessor) this.pin.unrelated.add(refusal.clusterId);
-    return serves;
-  }
-
   async #compare(endpoint: Endpoint, timeline: Timeline): Promise<void> {
     const compare = async (other: Member): Promise<void> => {
-      const refusal = await this.#refusalOf(other, timeline);
+      const { refusal } = await probe(other, timeline, [this.closed]);
       if (other !== this.members.current) other.closeIdle();
-      if (refusal) void this.confirm(other, timeline, refusal);
+      if (refusal) this.follower.consider(other, timeline, refusal);
     };
 
     await this.members.awaitAddresses(endpoint);
@@ -116,15 +107,16 @@ export class Split {
   /** Throws if a suspect is a ready member of another cluster while the pinned one serves. */
   async #verify(suspect: Member): Promise<void> {
     const { timeline } = this.pin;
-    const other = await this.#refusalOf(suspect, timeline);
+    const { refusal: other } = await probe(suspect, timeline, [this.closed]);
     const foreign = other && Object.assign(new Timeline(), { clusterId: other.clusterId });
-    const isReady = foreign && (await this.#readiness(suspect, foreign, [this.closed]));
+    const isReady = foreign && (await probe(suspect, foreign, [this.closed])).isReady;
     const own = isReady && (await this.#sharedReady(timeline, suspect));
     if (!own) {
       suspect.isSuspect = false;
       return;
     }
 
+    timeline.bystanders.add(foreign.clusterId);
     const text =
       `the endpoints lead to two clusters, which can grant the same lock: ${own.label} is in cluster ` +
       `${timeline.clusterId.toString(16)}, and ${suspect.label} is in cluster ` +
@@ -145,7 +137,7 @@ export class Split {
     let ready: Member | undefined;
 
     const responds = async (other: Member): Promise<boolean> => {
-      const isReady = await this.#readiness(other, timeline, stops);
+      const { isReady } = await probe(other, timeline, stops);
       if (isReady) {
         ready = other;
         found.set();
@@ -157,25 +149,5 @@ export class Split {
       if (!responses.includes(true) || now() >= giveUp) return ready;
       if (await waitAny(stops, READY_POLL_MS)) return ready;
     }
-  }
-
-  async #readiness(member: Member, timeline: Timeline, stops: Stops): Promise<boolean | undefined> {
-    const reply = await sendProbe(member, timeline, stops).catch(() => undefined);
-    return reply && readinessOf(reply);
-  }
-
-  async #refusalOf(member: Member, timeline: Timeline): Promise<WrongCluster | undefined> {
-    const reply = await sendProbe(member, timeline, [this.closed]).catch(() => undefined);
-    const result = reply && decode(reply).result;
-    return result instanceof WrongCluster ? result : undefined;
-  }
-}
-
-/** Returns whether a probed member is ready, or nothing if the reply is not that of a member. */
-function readinessOf({ status, body }: Reply): boolean | undefined {
-  try {
-    return status === 200 ? (JSON.parse(body) as { ready?: boolean }).ready === true : undefined;
-  } catch {
-    return undefined;
   }
 }

@@ -16,6 +16,7 @@ interface Response extends Message {
   outcome?: string;
   grants?: { guard?: Guard }[];
   guard?: Guard;
+  term?: { epoch?: string };
   ineligible_reason?: string;
 }
 
@@ -62,6 +63,8 @@ export class Acquisition {
   /** 0 until it is granted. */
   token = 0n;
   guard = "";
+  /** 0 unless it is a term. */
+  epoch = 0n;
   /** The application has received the grant. */
   isEntered = false;
   /** The library runs a callback under the grant. Otherwise the application has a bare handle. */
@@ -77,6 +80,7 @@ export class Acquisition {
   readonly listeners = new Set<(text: string) => void>();
   readonly #id: string;
   readonly #identity: object;
+  readonly #owner: string;
   readonly #granted = new Latch();
   /** The attempts that may have left a trace at the server. */
   #attempts = 0;
@@ -93,7 +97,8 @@ export class Acquisition {
     const isLock = claim.kind === "lock";
     this.subject = isLock ? `lock ${claim.name}` : `the term of ${claim.candidate} in ${claim.name}`;
     this.#id = session.add(this);
-    const owner = isLock ? { owner_id: this.#id } : { candidate_id: claim.candidate };
+    this.#owner = isLock ? (session.spareOwners.pop() ?? this.#id) : "";
+    const owner = isLock ? { owner_id: this.#owner } : { candidate_id: claim.candidate };
     this.#identity = { session_id: session.id, acquisition_id: this.#id, ...owner };
     this.stopped.onSet(session.loss.onSet((reason) => this.lose(describe(reason))));
     this.stopped.onSet(onAny([session.cluster.closing, grace.over], () => this.shouldStop()));
@@ -151,7 +156,7 @@ export class Acquisition {
       const response = await this.#send(queues, reading, giveUp, stops);
       const guard = response.grants?.[0]?.guard ?? response.guard;
       if (guard && (response.outcome === "GRANTED" || response.outcome === "LEADING")) {
-        return this.#accept(guard);
+        return this.#accept(guard, response.term?.epoch);
       }
 
       if (response.ineligible_reason && !this.#queued) {
@@ -169,11 +174,12 @@ export class Acquisition {
       endWatch?.();
 
       const entry = this.session.report.entries.get(this.#id);
-      if (entry?.state === "GRANTED" && entry.guard) return this.#accept(entry.guard);
+      if (entry?.state === "GRANTED" && entry.guard) return this.#accept(entry.guard, entry.epoch);
     }
   }
 
-  #accept(guard: Guard): void {
+  #accept(guard: Guard, epoch = "0"): void {
+    this.epoch = BigInt(epoch);
     this.token = BigInt(guard.token);
     this.guard = guard.text;
     this.#granted.set();
@@ -267,7 +273,11 @@ export class Acquisition {
     if (isHeld && claim.kind === "lock") {
       const request = { ...this.#identity, name: claim.name, token: String(token) };
       const response = await session.release<Response>("/v1/locks/release", request).catch(() => undefined);
-      if (response?.outcome === "RELEASED") return this.ended.set();
+      if (response?.outcome === "RELEASED") {
+        // After a single attempt, no request with this owner can still arrive.
+        if (this.#attempts === 1) session.spareOwners.push(this.#owner);
+        return this.ended.set();
+      }
     }
 
     if (isHeld && this.hasFailed) {

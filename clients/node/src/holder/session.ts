@@ -39,6 +39,7 @@ interface Entry {
   token?: string;
   /** Only in the report of the stream that announces the grant. */
   guard?: Guard;
+  epoch?: string;
   release_requested?: { reason?: string };
   handover?: { to_candidate_id?: string };
   revocation?: End;
@@ -67,6 +68,8 @@ export class Session {
   #deadline: Deadline;
   #renewalFailure = "";
   #slots = 0n;
+  /** Owner IDs of released locks. With one of these, the server rewrites keys instead of adding some. */
+  readonly spareOwners: string[] = [];
   readonly #finishedIds: string[] = [];
   readonly #idsToEnd = new Set<string>();
 
@@ -82,6 +85,7 @@ export class Session {
       throw new RefusedError("the cluster does not track acquisitions; upgrade all its members", "UNTRACKED");
     }
     const deadline = new Deadline(Number(session.ttl) * 1000, sent);
+    cluster.timeline.ttlMs = Math.max(cluster.timeline.ttlMs, deadline.ttlMs);
     return inBackground(() => new Session(cluster, session.id, deadline));
   }
 

@@ -14,7 +14,7 @@ import type { Acquisition, TermClaim } from "../holder/acquisition.js";
 import type { Holder } from "../holder/holder.js";
 import { isStopped, onAny, type Stops, waitAny } from "../latch.js";
 import { describe } from "../text.js";
-import { type Held, runUnder } from "./held.js";
+import { runUnder, Term } from "./held.js";
 
 /** After a shorter term, the pause before the next candidacy grows. */
 const STABLE_TERM_MS = 1000;
@@ -31,7 +31,8 @@ export class Campaign {
     private readonly holder: Holder,
     private readonly claim: TermClaim,
     private readonly callerStops: Stops,
-    private readonly work: (term: Held) => unknown,
+    private readonly work: (term: Term) => unknown,
+    private readonly retryFailed: boolean,
   ) {
     this.#stops = [...callerStops, holder.cluster.closing];
   }
@@ -62,7 +63,8 @@ export class Campaign {
     this.#lastRefusal = "";
 
     let wasToldToStop = false;
-    const serve = async (term: Held): Promise<void> => {
+    const term = new Term(granted);
+    const serve = async (): Promise<void> => {
       const elected = now();
       try {
         await this.work.call(undefined, term);
@@ -77,10 +79,10 @@ export class Campaign {
     };
 
     try {
-      await runUnder(granted, serve);
+      await runUnder(granted, serve, term);
     } catch (error) {
       if (isStopped(this.#stops) && error instanceof LostError) return 0;
-      if (!wasToldToStop && !this.#isTemporary(error)) throw error;
+      if (!wasToldToStop && !this.retryFailed && !this.#isTemporary(error)) throw error;
       this.#warn(error);
     }
 
@@ -91,6 +93,9 @@ export class Campaign {
 
   /** Returns the pause after a failed candidacy. Throws an error that neither time nor an operator repairs. */
   #pauseAfter(error: unknown): number {
+    const { stranded } = this.holder.cluster.timeline;
+    if (stranded) throw stranded;
+
     if (
       isDenied(error, this.holder.cluster.hasLoggedIn) ||
       isRefusal(error, "QUOTA", "QUEUE_FULL", TWO_CLUSTERS)

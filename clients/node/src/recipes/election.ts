@@ -6,8 +6,9 @@ import { LiveRank } from "../holder/rank.js";
 import { stopsOf, throwIfStopped } from "../latch.js";
 import * as validate from "../validate.js";
 import { Campaign } from "./campaign.js";
-import { Held } from "./held.js";
+import { Term } from "./held.js";
 import { type AbortOptions, stopsIn } from "./keys.js";
+import { type Leader, leaderOf, observe, type StoredTerm } from "./observer.js";
 
 const CANDIDATE_OPTIONS = ["id", "priority", "rank", "finalRank", "labels", "signal"] as const;
 
@@ -48,13 +49,8 @@ export interface CandidateOptions {
   signal?: AbortSignal;
 }
 
-export interface Leader {
-  readonly id: string;
-  readonly value: string;
-  readonly token: bigint;
-}
-
-type Work = (term: Held) => unknown;
+type LoopOptions = CandidateOptions & { retryFailed?: boolean };
+type Work = (term: Term) => unknown;
 
 /** An election, which has at most one leader at a time. */
 export class Election {
@@ -76,20 +72,22 @@ export class Election {
    *
    * If `work` throws before a loss or a request to stop or hand over, its term is recorded as failed, and this
    * call rejects, unless the error is one of this library's that may pass. Any later error is only logged.
+   * With `retryFailed`, the candidate instead logs the error, pauses for 1 to 5 s, and stands again.
    */
   run(value: string, work: Work): Promise<void>;
-  run(value: string, options: CandidateOptions, work: Work): Promise<void>;
-  async run(value: string, second: CandidateOptions | Work, third?: Work): Promise<void> {
+  run(value: string, options: LoopOptions, work: Work): Promise<void>;
+  async run(value: string, second: LoopOptions | Work, third?: Work): Promise<void> {
     if (typeof second === "function" && third !== undefined) {
       throw new TypeError("options must precede the callback");
     }
     const options = typeof second === "function" ? {} : second;
     const work = validate.callback("the callback", typeof second === "function" ? second : third);
-    validate.options(options, CANDIDATE_OPTIONS);
+    validate.options(options, [...CANDIDATE_OPTIONS, "retryFailed"]);
+    const retryFailed = validate.flag("retryFailed", options.retryFailed);
 
     throwIfStopped([this.#holder.cluster.closing]);
     const claim = this.#claim(value, options, true);
-    const campaign = new Campaign(this.#holder, claim, stopsOf(options.signal), work);
+    const campaign = new Campaign(this.#holder, claim, stopsOf(options.signal), work, retryFailed);
     await keepAlive(campaign.run()).catch((error: unknown) => {
       this.#holder.cluster.settings.warn(`no longer campaigning in ${this.name}`, error);
       throw error;
@@ -97,25 +95,25 @@ export class Election {
   }
 
   /** Waits for one term, which the caller must `release` or `fail`. Rejects with `BusyError` after `waitMs`. */
-  lead(value: string, options?: CandidateOptions & { waitMs?: number }): Promise<Held>;
+  lead(value: string, options?: CandidateOptions & { waitMs?: number }): Promise<Term>;
   async lead(
     value: string,
     options: CandidateOptions & { waitMs?: number } = {},
     ...extra: never[]
-  ): Promise<Held> {
+  ): Promise<Term> {
     validate.noCallback([options, ...extra], "run");
     validate.options(options, [...CANDIDATE_OPTIONS, "waitMs"]);
     const claim = this.#claim(value, options, false);
     const waitMs = validate.wait(options.waitMs);
 
     return keepAlive(
-      this.#holder.acquire(claim, waitMs, stopsOf(options.signal), (granted) => new Held(granted)),
+      this.#holder.acquire(claim, waitMs, stopsOf(options.signal), (granted) => new Term(granted)),
     );
   }
 
   /** Returns the current leader, if there is one. */
   async leader(options: AbortOptions = {}): Promise<Leader | undefined> {
-    type Response = { vacant?: boolean; term?: { token: string; value?: string; leader: { id: string } } };
+    type Response = { vacant?: boolean; term?: StoredTerm };
     const call = this.#holder.cluster.call<Response>(
       "/v1/elections/leader",
       { name: this.name },
@@ -123,9 +121,15 @@ export class Election {
     );
     const { vacant, term } = await keepAlive(call);
 
-    return vacant || !term
-      ? undefined
-      : { id: term.leader.id, value: term.value ?? "", token: BigInt(term.token) };
+    return vacant || !term ? undefined : leaderOf(term);
+  }
+
+  /**
+   * Yields the current leader, or `undefined` for a vacancy, and then each change, through outages. A reader
+   * that is slow or disconnected gets only the latest state. It throws when the signal or the client ends.
+   */
+  observe(options: AbortOptions = {}): AsyncGenerator<Leader | undefined, void> {
+    return observe(this.#holder.cluster, this.name, stopsIn(options));
   }
 
   #claim(value: string, options: CandidateOptions, standsAgain: boolean): TermClaim {

@@ -102,13 +102,25 @@ export class Held implements AsyncDisposable {
   }
 }
 
+/** A term that this process leads. */
+export class Term extends Held {
+  /** The number of the term: 1 for the election's first one. */
+  readonly epoch: bigint;
+
+  /** @internal */
+  constructor(acquisition: Acquisition) {
+    super(acquisition);
+    this.epoch = acquisition.epoch;
+  }
+}
+
 /** @internal Runs `work` under a grant, and then releases it. An error of `work` precedes a loss. */
 export async function runUnder<T>(
   acquisition: Acquisition,
   work: (held: Held) => T | PromiseLike<T>,
+  held = new Held(acquisition),
 ): Promise<T> {
   acquisition.hasCallback = true;
-  const held = new Held(acquisition);
   let value: T;
   try {
     value = await runInScope(acquisition, () => work(held));

@@ -40,6 +40,7 @@ export interface RegisterOptions extends CheckOptions {
 interface Result {
   outcome?: string;
   ttl_s?: string;
+  shutdown_delay_s?: string;
   instance?: { registration?: { incarnation?: string }; mod_revision?: string };
 }
 
@@ -72,6 +73,8 @@ export class Registration implements AsyncDisposable {
   #changed = new Latch();
   #status = { health: "HEALTH_PASSING", note: "" };
   #ttlMs = 15_000;
+  /** The default applies if the server tells none. */
+  #shutdownDelayMs = 8000;
   #timeline: Timeline;
   #mayExist = false;
   #needsDrain = false;
@@ -165,6 +168,15 @@ export class Registration implements AsyncDisposable {
     await keepAlive(this.end());
   }
 
+  /**
+   * Removes the instance, and waits until callers have noticed; the cluster says how long that takes. Close
+   * the port afterwards. It never rejects.
+   */
+  async leave(): Promise<void> {
+    await this.deregister();
+    await keepAlive(waitAny([], this.#shutdownDelayMs));
+  }
+
   /** @internal Calls `work`, and deregisters. Its error is a failure, unless something has asked it to stop. */
   async run<T>(work: (instance: Registration) => T | PromiseLike<T>): Promise<T> {
     try {
@@ -194,11 +206,24 @@ export class Registration implements AsyncDisposable {
     if (!this.#mayExist) return;
 
     const request = { ...this.#identity, ...this.#ending };
-    this.#removal ??= this.#cluster.call("/v1/registry/deregister", request, { isRelease: true }).then(
-      () => {},
-      (error: unknown) => this.#cluster.settings.warn(`instance ${this.id} is left to expire`, error),
-    );
+    this.#removal ??= this.#cluster
+      .call<Result>("/v1/registry/deregister", request, { isRelease: true })
+      .then(
+        (result) => this.#noteShutdownDelay(result),
+        (error: unknown) => this.#cluster.settings.warn(`instance ${this.id} is left to expire`, error),
+      );
     await this.#removal;
+  }
+
+  #noteShutdownDelay({ shutdown_delay_s }: Result): void {
+    this.#shutdownDelayMs = Number(shutdown_delay_s) * 1000 || this.#shutdownDelayMs;
+  }
+
+  /** Ends the registration, and tells the application why. */
+  #lose(error: Error): void {
+    this.#mayExist = false;
+    this.#cluster.settings.warn(`instance ${this.id} is no longer registered`, error);
+    this.#ended.set(error);
   }
 
   async #registerFirst(takeover: boolean, stops: Stops): Promise<void> {
@@ -230,6 +255,7 @@ export class Registration implements AsyncDisposable {
     const result = await this.#cluster.call<Result>("/v1/registry/register", request, { stops });
 
     this.#timeline = this.#cluster.timeline;
+    this.#noteShutdownDelay(result);
     this.#ttlMs = Number(result.ttl_s) * 1000 || this.#ttlMs;
     return result;
   }
@@ -263,6 +289,9 @@ export class Registration implements AsyncDisposable {
           this.#reported = "";
           break;
         } catch (error) {
+          const { stranded } = this.#cluster.timeline;
+          if (stranded && !this.#ended.isSet) return this.#lose(stranded);
+
           const mayBeBrief = error instanceof Fault && now() < aliveAt + this.#ttlMs;
           if (!mayBeBrief && !this.#ended.isSet) this.#report(error);
         } finally {
@@ -297,12 +326,8 @@ export class Registration implements AsyncDisposable {
     ) {
       return;
     }
-    const error = new LostError(
-      result.outcome === "DEREGISTERED" ? "an operator has removed it" : "another process has taken its id",
-    );
-    this.#mayExist = false;
-    this.#cluster.settings.warn(`instance ${this.id} is no longer registered`, error);
-    this.#ended.set(error);
+    const isRemoved = result.outcome === "DEREGISTERED";
+    this.#lose(new LostError(isRemoved ? "an operator has removed it" : "another process has taken its id"));
   }
 
   /** Drains this incarnation. Each request names a revision, so that a late copy has no effect. */

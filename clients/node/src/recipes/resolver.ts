@@ -1,10 +1,17 @@
-import { now } from "../clock.js";
+import { inBackground } from "../background.js";
+import { after, now } from "../clock.js";
 import type { Cluster } from "../connection/cluster.js";
 import { ClosedError, UnavailableError } from "../errors.js";
 import { Latch, type Stops, throwIfStopped, waitAny } from "../latch.js";
 
 /** The stream has a heartbeat every 10 s. */
 const SILENCE_MS = 13_000;
+/** The limits of the watches that no resolver uses. They outlast an outage for callers that resolve for each request. */
+const IDLE_VIEWS_MAX = 64;
+const IDLE_MS_MAX = 600_000;
+
+/** Gives up the resolvers that were never closed. */
+const dropped = new FinalizationRegistry<() => void>((release) => release());
 
 export interface Instance {
   readonly id: string;
@@ -32,7 +39,100 @@ interface Event {
 
 /** The instances of a service, kept up to date. During an outage, the last known ones remain. */
 export class Resolver implements AsyncDisposable {
+  readonly #view: View;
+  #release: (() => void) | undefined;
+
   /** @internal */
+  constructor(view: View, release: () => void) {
+    this.#view = view;
+    this.#release = release;
+    dropped.register(this, release, this);
+  }
+
+  /** Gives the resolver up, so that `all` and `pick` throw `ClosedError`. Other resolvers are unaffected. */
+  close(): void {
+    dropped.unregister(this);
+    this.#release?.();
+    this.#release = undefined;
+  }
+
+  async [Symbol.asyncDispose](): Promise<void> {
+    this.close();
+  }
+
+  /** The instances that receive traffic, ordered by id. Weight 0 counts only if all have it. */
+  get all(): readonly Instance[] {
+    return this.#open().all;
+  }
+
+  /** The time since the registry's last message. It sends one at least every 10 s. */
+  get ageMs(): number {
+    return this.#view.ageMs;
+  }
+
+  /** Returns a random instance by weight, if there is one. */
+  pick(): Instance | undefined {
+    return this.#open().pick();
+  }
+
+  #open(): View {
+    if (!this.#release) throw new ClosedError("the resolver was closed");
+    return this.#view;
+  }
+}
+
+/** @internal A client's one watch of each service that has a resolver, or has had one lately. */
+export class Resolvers {
+  readonly #views = new Map<string, View>();
+  /** Cancels the expiry of each watch without a resolver, the longest unused first. */
+  readonly #idle = new Map<View, () => void>();
+
+  constructor(private readonly cluster: Cluster) {}
+
+  async resolve(service: string, stops: Stops): Promise<Resolver> {
+    const view = this.#views.get(service) ?? this.#watch(service);
+    view.users++;
+    this.#endIdleness(view);
+
+    const resolver = new Resolver(view, () => this.#release(view));
+    await view.ready(stops).catch((error: unknown) => {
+      resolver.close();
+      throw error;
+    });
+    return resolver;
+  }
+
+  #watch(service: string): View {
+    const view = inBackground(() => new View(this.cluster, service));
+    this.#views.set(service, view);
+    view.closed.onSet(() => {
+      this.#views.delete(service);
+      this.#endIdleness(view);
+    });
+    return view;
+  }
+
+  #release(view: View): void {
+    if (--view.users > 0 || view.closed.isSet) return;
+
+    const stop = (idle: View): void => idle.closed.set(new ClosedError("the resolver was closed"));
+    this.#idle.set(
+      view,
+      inBackground(() => after(IDLE_MS_MAX, () => stop(view))),
+    );
+    if (this.#idle.size > IDLE_VIEWS_MAX) stop(this.#idle.keys().next().value!);
+  }
+
+  #endIdleness(view: View): void {
+    this.#idle.get(view)?.();
+    this.#idle.delete(view);
+  }
+}
+
+/** What the watch of one service has delivered. */
+class View {
+  /** The resolvers that are not closed. */
+  users = 0;
   readonly closed = new Latch();
   readonly #cluster: Cluster;
   readonly #service: string;
@@ -43,13 +143,13 @@ export class Resolver implements AsyncDisposable {
   /** The running total of the receivers' weights. */
   #sums: number[] = [];
   #heard = now();
-  /** The calls of `resolve` that are pending, or whose result has not been closed. */
-  #users = 0;
+  /** Ends the wait for the first state. */
+  readonly #giveUp: number;
 
-  /** @internal */
   constructor(cluster: Cluster, service: string) {
     this.#cluster = cluster;
     this.#service = service;
+    this.#giveUp = now() + cluster.settings.timeoutMs;
 
     // Every opening starts with a snapshot, which is also correct after a restore.
     const request = { services: { service }, selector: { routable: true } };
@@ -57,6 +157,8 @@ export class Resolver implements AsyncDisposable {
       silenceMs: SILENCE_MS,
       stops: [this.closed, cluster.closed],
       onMessage: (event) => this.#apply(event),
+      // An unrelated cluster lacks the instances that have not followed it yet.
+      delayMs: ({ refilledAt }) => (this.#instances.size > 0 ? refilledAt - now() : 0),
       onBreak: (error) => {
         this.#snapshot = [];
         if (error && this.#known.isSet) cluster.settings.warn(`cannot watch service ${service}`, error);
@@ -65,37 +167,21 @@ export class Resolver implements AsyncDisposable {
     });
   }
 
-  /** @internal Adds a user, and waits for the first state. */
+  /** Waits for the first state. In an outage that outlasts the client's timeout, there are no instances yet. */
   async ready(callerStops: Stops): Promise<void> {
     const stops = [...callerStops, this.#cluster.closed, this.closed];
-    this.#users++;
-    try {
-      await waitAny([this.#known, ...stops], this.#cluster.settings.timeoutMs);
-      throwIfStopped(stops);
-      if (!this.#known.isSet) {
-        throw new UnavailableError(`cannot resolve ${this.#service}: ${this.#cluster.lastFailure}`);
-      }
-    } catch (error) {
-      this.close();
-      throw error;
+    const waits = !this.#known.isSet && now() < this.#giveUp;
+    if (waits) await waitAny([this.#known, ...stops], this.#giveUp - now());
+    throwIfStopped(stops);
+
+    if (waits && !this.#known.isSet) {
+      const cause = new UnavailableError(this.#cluster.lastFailure);
+      this.#cluster.settings.warn(`cannot resolve ${this.#service} yet`, cause);
     }
   }
 
-  /**
-   * Gives up the result of one call of `resolve`. When all are given up, the connection is closed, and
-   * `all` and `pick` throw `ClosedError`.
-   */
-  close(): void {
-    if (--this.#users === 0) this.closed.set(new ClosedError(`the resolver of ${this.#service} was closed`));
-  }
-
-  async [Symbol.asyncDispose](): Promise<void> {
-    this.close();
-  }
-
-  /** The instances that receive traffic, ordered by id. Weight 0 counts only if all have it. */
   get all(): readonly Instance[] {
-    throwIfStopped([this.closed]);
+    throwIfStopped([this.closed, this.#cluster.closed]);
     if (!this.#receivers) {
       const routable = [...this.#instances.values()].sort((a, b) => (a.id < b.id ? -1 : 1));
       const weighted = routable.filter((instance) => instance.weight > 0);
@@ -107,12 +193,10 @@ export class Resolver implements AsyncDisposable {
     return this.#receivers;
   }
 
-  /** The time since the registry's last message. It sends one at least every 10 s. */
   get ageMs(): number {
     return now() - this.#heard;
   }
 
-  /** Returns a random instance by weight, if there is one. */
   pick(): Instance | undefined {
     const receivers = this.all;
     const point = Math.random() * (this.#sums.at(-1) ?? 0);

@@ -10,7 +10,7 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, cast
+from typing import Any, Unpack, cast
 
 from . import _loop, _threads, aio
 from ._blocking_grants import Election, Lock, call_to_completion
@@ -21,9 +21,11 @@ from ._holder import scope as _scope
 from ._holder.scope import best_effort
 from ._latch import running_loop
 from ._loop import call, run
-from ._recipes.check import Check
+from ._recipes.check import Check, Health
 from ._recipes.lock import Names
+from ._recipes.options import InstanceOptions, LockOptions
 from .aio import Instance
+from .errors import Error
 
 
 class Client:
@@ -191,7 +193,7 @@ class Client:
         )
 
     def locked[Function: Callable[..., Any]](
-        self, name: str, **options: Any
+        self, name: str, **options: Unpack[LockOptions]
     ) -> Callable[[Function], Function]:
         """Run a function only while it holds a lock. `{...}` in the name stands for an argument."""
 
@@ -216,7 +218,7 @@ class Client:
         """Return an election."""
         return Election(self._client.election(name))
 
-    def register(self, service: str, **described: Any) -> Registered:
+    def register(self, service: str, **described: Unpack[InstanceOptions]) -> Registered:
         """Describe an instance of a service. `with` registers it and deregisters it.
 
         The other arguments are those of `tenure.aio.Client.register`.
@@ -224,7 +226,7 @@ class Client:
         return Registered(self._client.register(service, **described))
 
     def resolve(self, service: str) -> Resolver:
-        """Find the instances of a service, and keep them up to date."""
+        """Find the instances of a service, and keep them up to date. It may be called for each request."""
         return Resolver(run(self._client.resolve(service)))
 
 
@@ -305,7 +307,7 @@ class Registered:
     def __init__(self, registered: aio.Registered) -> None:
         self._registered = registered
 
-    def health(self, health: str, note: str = "") -> None:
+    def health(self, health: Health, note: str = "") -> None:
         """Set the health: `starting`, `passing`, `warning` or `critical`. It is sent at once."""
         call(lambda: self._registered.health(health, note))
 
@@ -339,7 +341,7 @@ class Registered:
         run(self._registered.undrain())
 
     def on_replaced(self, callback: Callable[[], object]) -> None:
-        """Call `callback` when another process has taken the ID. This one then sends nothing more."""
+        """Call `callback` when the registration has ended with an `error`, as after a takeover of its ID."""
         self._registered.on_replaced(threaded(callback))
 
     def register(self) -> Registered:
@@ -350,6 +352,18 @@ class Registered:
     def deregister(self) -> None:
         """Remove the instance at once."""
         run(self._registered.deregister())
+
+    def leave(self) -> None:
+        """Remove the instance, and wait until callers have noticed. Close its port afterwards.
+
+        The cluster says how long that takes. In an outage, log a warning instead.
+        """
+        run(self._registered.leave())
+
+    @property
+    def error(self) -> Error | None:
+        """Why the registration has ended, unless this process has ended it."""
+        return self._registered.error
 
     def __enter__(self) -> Registered:
         return self.register()
@@ -371,7 +385,7 @@ class Resolver:
 
     @property
     def all(self) -> list[Instance]:
-        """All instances, ordered by ID."""
+        """The instances that receive traffic, ordered by ID. Weight 0 counts only if all have it."""
         return self._current().all
 
     @property
@@ -384,5 +398,5 @@ class Resolver:
         return self._current().pick()
 
     def close(self) -> None:
-        """Stop to follow the registry."""
+        """Give the resolver up. That ends nothing that another resolver needs."""
         self._resolver.close()

@@ -5,7 +5,7 @@ import sys
 import threading
 from collections.abc import Callable
 from datetime import datetime
-from typing import Any
+from typing import Any, Unpack
 
 from . import _threads, aio
 from ._blocking_kv import Feed, Kv
@@ -17,6 +17,7 @@ from ._loop import call, call_and_wait, can_run, end_daemon_at_exit, run
 from ._recipes.election import Retry
 from ._recipes.held import Block, Holding, enclosing, find_block, innermost
 from ._recipes.once import OnceResult, Run, check_function, check_result, trigger_of
+from ._recipes.options import CandidateOptions
 from ._statement import Entry, WatchedExit, end_soon, entry_for, unwatch
 from .errors import Busy, Lost
 
@@ -305,23 +306,31 @@ class Election:
         """Return the IDs that `tenure policy election --replicas` has listed."""
         return run(self._election.replicas())
 
-    def lead(self, value: str = "", *, wait: Duration | None = None, **candidate: Any) -> Candidacy:
+    def lead(self, value: str = "", **candidate: Unpack[CandidateOptions]) -> Candidacy:
         """Stand for election. `with` waits until elected, and resigns at the end of its body.
 
         After `wait` seconds, the candidate withdraws and raises `Busy`. The other arguments are those
         of `tenure.aio.Election.lead`.
         """
-        return Candidacy(self._election.lead(value, wait=wait, **candidate), Term)
+        return Candidacy(self._election.lead(value, **candidate), Term)
 
-    def run(self, lead: Callable[[Term], object], value: str = "", **candidate: Any) -> None:
+    def run(
+        self,
+        lead: Callable[[Term], object],
+        value: str = "",
+        *,
+        retry_failed: bool = False,
+        **candidate: Unpack[CandidateOptions],
+    ) -> None:
         """Call `lead` for each term, until `stop` or the client's end. Returning from it resigns.
 
         The other arguments are those of `lead`. `tenure.aio.Election.run` says after which errors the
-        candidate stands again. Any other exception of the function is raised, and records the term as failed.
+        candidate stands again. Any other exception of the function records the term as failed, and is raised
+        or, with `retry_failed`, logged.
         """
         source = self._election.lead(value, **candidate)
         candidacy = Candidacy(source, Term)
-        retry = call(lambda: Retry(source))
+        retry = call(lambda: Retry(source, retry_failed))
         while retry.begin():
             try:
                 with candidacy as term:
@@ -335,7 +344,7 @@ class Election:
     def stop(self) -> None:
         """End all candidacies of this object for good: `run` returns, and `lead` raises `Lost`.
 
-        A term is marked as lost, and resigned when its block has ended. Safe in a signal handler.
+        A leader is asked to stop, and resigns when its block has ended. Safe in a signal handler.
         """
         self._election.stop()
 

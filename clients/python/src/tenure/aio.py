@@ -11,7 +11,7 @@ import inspect
 import math
 from annotationlib import Format
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, cast
+from typing import Any, Unpack, cast
 
 from ._clock import Duration, to_seconds, whole_seconds
 from ._connection.options import Options
@@ -25,6 +25,7 @@ from ._recipes.lock import Lock, Locked, Names
 from ._recipes.lock_info import Contender, LockInfo
 from ._recipes.observer import Event, Leader
 from ._recipes.once import OnceResult, Run
+from ._recipes.options import LockOptions
 from ._recipes.registry import Registered, registration
 from ._recipes.resolver import Instance, Resolver
 
@@ -189,7 +190,7 @@ class Client:
         )
 
     def locked[Function: Callable[..., Awaitable[Any]]](
-        self, name: str, **options: Any
+        self, name: str, **options: Unpack[LockOptions]
     ) -> Callable[[Function], Function]:
         """Run a function only while it holds a lock. `{...}` in the name stands for an argument."""
 
@@ -255,7 +256,7 @@ class Client:
         return Registered(self._scopes, described, takeover)
 
     async def resolve(self, service: str) -> Resolver:
-        """Find the instances of a service, and keep them up to date."""
+        """Find the instances of a service, and keep them up to date. It may be called for each request."""
         return await Resolver(self._scopes, service).ready()
 
 

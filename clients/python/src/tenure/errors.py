@@ -34,7 +34,7 @@ class OutcomeUnknown(Error):
 class ClusterChanged(OutcomeUnknown):
     """The call met another cluster ID, as after a restore. It may have been executed in either cluster.
 
-    Later calls go to the new cluster, unless it is behind or the client has left it before.
+    Later calls go to a recovered cluster at once, and to most others after one TTL.
     """
 
     #: As in `Refused`.

@@ -35,9 +35,9 @@ db = tenure.aio.Client()
 
 class Server(uvicorn.Server):
     async def main_loop(self) -> None:
-        async with db.register(SERVICE, host=HOST, port=PORT):
+        async with db.register(SERVICE, host=HOST, port=PORT) as instance:
             await super().main_loop()  # until SIGTERM; then also `stop()` your elections
-        await asyncio.sleep(2)  # callers learn that the instance has left
+            await instance.leave()  # returns once callers have noticed
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
         await super().shutdown(sockets)  # finishes requests, background tasks and `lifespan`

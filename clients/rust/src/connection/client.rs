@@ -1,7 +1,8 @@
 //! A connection to a cluster. Sends a call to one member after another until one responds, for as
 //! long as the kind of call allows. The requests themselves are built in the other files.
 
-use std::sync::Arc;
+use std::any::Any;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::TryFutureExt;
@@ -12,7 +13,7 @@ use tenure_proto::tenure::v1::ProbeRequest;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::clock::Moment;
-use super::error::{CLUSTER_CHANGED, Error, Fault, refusing_cluster};
+use super::error::{CLUSTER_CHANGED, Error, Fault, WRONG_CLUSTER, ignoring_cluster, refusing_cluster};
 use super::failures::Failures;
 use super::lifecycle::Lifecycle;
 use super::login::{Channel, Login};
@@ -38,6 +39,8 @@ pub struct Client {
     deadline: Option<Moment>,
     /// The calls of this handle take several writes, so they get twice the patience.
     is_lengthy: bool,
+    /// The state that a higher layer keeps for this client. It ends with the last handle that is not detached.
+    attachment: Arc<OnceLock<Arc<dyn Any + Send + Sync>>>,
 }
 
 struct Shared {
@@ -97,7 +100,7 @@ impl Client {
         let login = Arc::default();
         let pool = Arc::new(Pool::new(endpoints, &options, secure, &login)?);
         let shared = Arc::new(Shared { pool, login, options, lifecycle: Lifecycle::new() });
-        Ok(Client { shared, generation: None, deadline: None, is_lengthy: false })
+        Ok(Client { shared, generation: None, deadline: None, is_lengthy: false, attachment: Arc::default() })
     }
 
     /// Sets the credentials of this client and all its clones. The client logs in before the first
@@ -386,29 +389,29 @@ impl Client {
         A: Future<Output = Result<Response<T>, Status>>,
     {
         if let Err(status) = channel.ensure_logged_in().await {
-            return Err(self.login_fault(&status, route).await);
+            return Err(self.login_fault(&status, route));
         }
 
         let token = channel.token();
         match send(channel.clone()).await {
             Ok(response) => return Ok(response.into_inner()),
             Err(status) if self.shared.login.is_needed_after(&status) => {}
-            Err(status) => return Err(self.fault(&status, route).await),
+            Err(status) => return Err(self.fault(&status, route)),
         }
 
         if let Err(status) = channel.log_in(token).await {
-            return Err(self.login_fault(&status, route).await);
+            return Err(self.login_fault(&status, route));
         }
         let status = match send(channel).await {
             Ok(response) => return Ok(response.into_inner()),
             Err(status) => status,
         };
-        Err(self.classify(&status, route).await)
+        Err(self.classify(&status, route))
     }
 
     /// Converts the status of a login. The request itself was certainly not executed.
-    async fn login_fault(&self, status: &Status, route: Route) -> Fault {
-        match self.fault(status, route).await {
+    fn login_fault(&self, status: &Status, route: Route) -> Fault {
+        match self.fault(status, route) {
             Fault::Lost(text) => Fault::NotExecuted(text),
             Fault::Busy { text, .. } => Fault::Busy { text, may_be_executed: false },
             Fault::WrongCluster { text, .. } => Fault::WrongCluster { text, was_executed: false },
@@ -416,27 +419,44 @@ impl Client {
         }
     }
 
+    /// Returns the client's one attachment, whose type must always be the same.
+    pub(crate) fn attachment<T: Any + Default + Send + Sync>(&self) -> Arc<T> {
+        let attachment = self.attachment.get_or_init(|| Arc::new(T::default()));
+        attachment.clone().downcast().expect("the attachment has one type")
+    }
+
+    /// Returns a handle for a task of the attachment, which must not keep that alive.
+    pub(crate) fn detached(&self) -> Client {
+        Client { attachment: Arc::default(), deadline: None, generation: None, ..self.clone() }
+    }
+
     /// Converts the status of a call to a [`Fault`]. A refusal by another cluster may move the client
     /// to that cluster.
-    async fn fault(&self, status: &Status, route: Route) -> Fault {
-        let Some(other) = refusing_cluster(status) else { return Fault::from_status(status) };
-        let Err(mismatch) = self.pool().consider(route, other).await else {
+    fn fault(&self, status: &Status, route: Route) -> Fault {
+        let pool = self.pool();
+        let ignorer = ignoring_cluster(status);
+        let Some(other) = ignorer.or_else(|| refusing_cluster(status)) else {
             return Fault::from_status(status);
         };
 
-        let was_executed = false;
-        Fault::from_mismatch(mismatch, was_executed)
+        if let Some(address) = pool.member(route).dialer.current() {
+            pool.split.suspect(address);
+            if ignorer.is_some() {
+                pool.pin.record_ignorer(address, other.id);
+            }
+        }
+        Fault::from_mismatch(pool.consider(route.generation, other), ignorer.is_some())
     }
 
     /// Converts a status to a [`Fault`]. If the client has credentials, an auth error is retryable
     /// and makes the next call log in again.
-    async fn classify(&self, status: &Status, route: Route) -> Fault {
+    fn classify(&self, status: &Status, route: Route) -> Fault {
         if self.shared.login.is_needed_after(status) {
             // A stream can open and fail only afterwards, so reopening it alone would never log in.
             self.shared.login.expire();
             Fault::NotExecuted(status.message().to_owned())
         } else {
-            self.fault(status, route).await
+            self.fault(status, route)
         }
     }
 
@@ -454,7 +474,7 @@ impl Client {
             message = messages.message() => match message {
                 Ok(Some(message)) => return Ok(Some(message)),
                 Ok(None) => Fault::Lost("the member ended the stream".into()),
-                Err(status) => self.classify(&status, *route).await,
+                Err(status) => self.classify(&status, *route),
             },
             () = self.pool().abandoned(*route) => return Ok(None),
             () = tokio::time::sleep(deadline.since(Moment::now())) => Fault::Lost("the stream timed out".into()),
@@ -472,7 +492,7 @@ impl Client {
         // out that no endpoint is left.
         if let Fault::WrongCluster { .. } = fault
             && let Err(error) = self.call(Retry::Stateless, StatusRequest {}, send_status).await
-            && error.reason() == CLUSTER_CHANGED
+            && matches!(error.reason(), CLUSTER_CHANGED | WRONG_CLUSTER)
         {
             return Err(error);
         }

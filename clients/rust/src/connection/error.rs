@@ -15,6 +15,10 @@ use super::hint::Hint;
 /// usually after a recovery. The call is not sent again, because it may depend on lost state.
 pub const CLUSTER_CHANGED: &str = "CLUSTER_CHANGED";
 
+/// The [`Error::reason`] once every endpoint has led, for a minute, to a cluster that the client must not
+/// follow. It ends election loops and registrations.
+pub const WRONG_CLUSTER: &str = "WRONG_CLUSTER";
+
 /// The [`Error::reason`] of a request for a grant while the endpoints lead to two clusters that both
 /// serve. Nothing was granted. Requests succeed again once the other cluster has stopped.
 pub const TWO_CLUSTERS: &str = "TWO_CLUSTERS";
@@ -118,6 +122,10 @@ impl Error {
         Error::Refused { code: Code::FailedPrecondition, reason: CLUSTER_CHANGED.to_owned(), text }
     }
 
+    pub(crate) fn wrong_cluster(text: String) -> Error {
+        Error::Refused { code: Code::FailedPrecondition, reason: WRONG_CLUSTER.to_owned(), text }
+    }
+
     pub(crate) fn two_clusters(text: String) -> Error {
         Error::Refused { code: Code::FailedPrecondition, reason: TWO_CLUSTERS.to_owned(), text }
     }
@@ -152,12 +160,15 @@ pub(crate) enum Fault {
 /// A response from another cluster than the one that the call was meant for.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Mismatch {
-    /// The client has moved to that cluster.
+    /// The client has moved to another cluster.
     #[error("the cluster has changed")]
     Moved,
     /// The client must not use that cluster.
     #[error("{0}")]
     Rejected(String),
+    /// This cluster has ignored the ID in the request, as etcd does, and has not been judged yet.
+    #[error("cluster {0:x} has responded instead")]
+    Ignored(u64),
 }
 
 /// Parts of rustls' messages for a rejected handshake. With TLS 1.3, a server rejects a certificate
@@ -201,6 +212,7 @@ impl Fault {
     pub(crate) fn from_mismatch(mismatch: Mismatch, was_executed: bool) -> Fault {
         match mismatch {
             Mismatch::Rejected(text) => Fault::WrongCluster { text, was_executed },
+            Mismatch::Ignored(_) => Fault::WrongCluster { text: mismatch.to_string(), was_executed },
             Mismatch::Moved if was_executed => Fault::Lost(mismatch.to_string()),
             Mismatch::Moved => Fault::NotExecuted(mismatch.to_string()),
         }
@@ -242,8 +254,7 @@ impl Fault {
 #[derive(Clone, Copy)]
 pub(crate) struct OtherCluster {
     pub id: u64,
-    pub revision: i64,
-    /// It was recovered from the cluster that the call was meant for.
+    /// It replaces the cluster that the call was meant for.
     pub is_successor: bool,
 }
 
@@ -251,9 +262,16 @@ pub(crate) fn refusing_cluster(status: &Status) -> Option<OtherCluster> {
     let info = Some(decode_info(status)).filter(|info| info.reason == CLUSTER_CHANGED)?;
     Some(OtherCluster {
         id: u64::from_str_radix(info.metadata.get("cluster_id")?, 16).ok()?,
-        revision: info.metadata.get("revision")?.parse().ok()?,
         is_successor: info.metadata.contains_key("successor"),
     })
+}
+
+/// Returns the other cluster that has executed a call instead of refusing it.
+pub(crate) fn ignoring_cluster(status: &Status) -> Option<OtherCluster> {
+    match status.source()?.downcast_ref()? {
+        Mismatch::Ignored(id) => Some(OtherCluster { id: *id, is_successor: false }),
+        Mismatch::Moved | Mismatch::Rejected(_) => None,
+    }
 }
 
 /// Returns the retry hint of an error.

@@ -49,7 +49,9 @@ impl Failures {
             self.last_rejection = Some(text.clone());
             match fault {
                 _ if !self.is_rejected_everywhere(pool) => {}
-                Fault::WrongCluster { .. } => return Err(Error::cluster_changed(text.clone())),
+                Fault::WrongCluster { .. } => {
+                    return Err(pool.pin.stranded().unwrap_or_else(|| Error::cluster_changed(text.clone())));
+                }
                 // Certificates that have worked may be in the middle of a rotation.
                 _ if pool.was_served() => {}
                 _ => return Err(Error::Untrusted(text.clone())),

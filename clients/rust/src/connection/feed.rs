@@ -9,7 +9,7 @@ use tonic::{Response, Status, Streaming};
 use super::backoff::Backoff;
 use super::client::{Client, OpenStream};
 use super::clock::Moment;
-use super::error::Error;
+use super::error::{CLUSTER_CHANGED, Error};
 use super::login::Channel;
 use super::pin::Generation;
 
@@ -111,6 +111,8 @@ impl<M: Clone, T> Feed<M, T> {
                     self.generation = client.pool().pin.generation();
                     reset(&mut self.request);
                 }
+                // The client may yet follow the other cluster. If it cannot, the reason changes.
+                Some(_) if error.reason() == CLUSTER_CHANGED => {}
                 _ if error.is_transient() => {}
                 _ => return Err(error),
             }

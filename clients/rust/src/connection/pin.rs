@@ -1,15 +1,17 @@
 //! The cluster that a client talks to. A recovered cluster has a new ID and may have lost sessions,
-//! writes and users, so nothing that the client knows may be carried over to it unnoticed. This file
-//! has the rule of "Cluster IDs" in `docs/internals/holder-protocol.md`.
+//! writes and users, so nothing that the client knows may be carried over to it unnoticed.
+//! `following.rs` decides when it moves.
 //!
 //! Each move to another cluster begins a *generation*. Sessions, watches and calls remember theirs,
 //! and end or start afresh when it is over.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::body::{Body as HttpBody, Frame};
@@ -20,6 +22,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::HeaderValue;
 
+use super::clock::Moment;
 use super::error::{Error, Mismatch, OtherCluster};
 use super::login::Login;
 use super::split::report;
@@ -30,6 +33,9 @@ const PREFIX_BYTES: usize = 5;
 const HEADER_BYTES_MAX: usize = 2 + 4 * 11;
 /// The tag of field 1, which is the header in every response.
 const HEADER_TAG: u8 = 0x0a;
+
+/// Stands in for the TTL of former holders, if this client has opened no session.
+const TTL_DEFAULT: Duration = Duration::from_secs(15);
 
 /// The number of times that a client has moved to another cluster.
 pub(crate) type Generation = usize;
@@ -46,12 +52,29 @@ pub(crate) struct ClusterPin {
 struct State {
     /// The cluster ID of each generation, also as metadata. Empty before the first response.
     ids: Vec<(u64, HeaderValue)>,
-    /// The highest revision seen.
-    revision: i64,
+    current: Pinned,
     /// The cluster that was last rejected, so that retries do not repeat the warning.
     rejected: u64,
-    /// Clusters that have responded while the pinned one served, and whether each is its successor.
-    rivals: BTreeMap<u64, bool>,
+    /// The clusters that a pinned one has replaced.
+    replaced: BTreeSet<u64>,
+    /// The clusters that have responded while a pinned one served.
+    bystanders: BTreeSet<u64>,
+    /// When the last move was, to a cluster that did not replace its predecessor, and that one's TTL.
+    unrelated_move: Option<(Moment, Duration)>,
+}
+
+/// What the client knows of the cluster of the current generation.
+#[derive(Default)]
+struct Pinned {
+    /// The highest revision seen.
+    revision: i64,
+    responses: u64,
+    /// The longest TTL of a session.
+    ttl: Option<Duration>,
+    /// The other clusters that have executed a request since this one's last response.
+    ignorers: BTreeMap<SocketAddr, u64>,
+    /// Why no endpoint has been of use for a minute.
+    stranded: Option<String>,
 }
 
 impl ClusterPin {
@@ -69,7 +92,7 @@ impl ClusterPin {
 
     /// Returns the highest revision that any response has had.
     pub fn revision(&self) -> i64 {
-        self.state.borrow().revision
+        self.state.borrow().current.revision
     }
 
     /// Returns the cluster ID of `generation` as metadata, or `None` before the first response.
@@ -80,8 +103,8 @@ impl ClusterPin {
     /// Fails with the reason [`CLUSTER_CHANGED`](crate::CLUSTER_CHANGED) if `generation` is over.
     pub fn check(&self, generation: Generation) -> Result<(), Error> {
         match self.state.borrow().ids.get(generation..) {
-            Some([(old, _), .., (new, _)]) => Err(Error::cluster_changed(format!(
-                "cluster {old:x} was replaced by cluster {new:x}, probably by a recovery"
+            Some([(old, _), (new, _), ..]) => Err(Error::cluster_changed(format!(
+                "cluster {old:x} was replaced by cluster {new:x}, as by a recovery"
             ))),
             _ => Ok(()),
         }
@@ -93,56 +116,121 @@ impl ClusterPin {
         let _ = self.state.subscribe().wait_for(|state| state.generation() != generation).await;
     }
 
-    /// Records that a call of `generation` was answered by cluster `id` at `revision`, and moves to
-    /// that cluster if it may be the successor. Fails if the response must not be passed on.
+    /// Records that a call of `generation` was answered by cluster `id` at `revision`. Fails if the response
+    /// must not be passed on.
     pub fn observe(&self, generation: Generation, id: u64, revision: i64) -> Result<(), Mismatch> {
         // A member that has no cluster yet reports the ID 0.
         if id == 0 {
             return Ok(());
         }
 
-        let mut result = Ok(());
-        self.state.send_if_modified(|state| {
-            let previous = state.generation();
-            result = state.observe(id, revision);
+        self.update(|state| {
+            if state.ids.is_empty() {
+                state.pin(id);
+            }
             if state.generation() != generation {
-                result = Err(result.clone().err().unwrap_or(Mismatch::Moved));
+                return Err(Mismatch::Moved);
+            }
+            if state.ids[generation].0 != id {
+                return Err(Mismatch::Ignored(id));
             }
 
-            let has_moved = state.generation() != previous;
-            if has_moved {
-                self.login.forget();
+            let current = &mut state.current;
+            current.revision = current.revision.max(revision);
+            current.responses += 1;
+            current.stranded = None;
+            current.ignorers.clear();
+            Ok(())
+        })
+    }
+
+    /// Moves from `generation` to `other`, unless the client must not. Returns whether it has moved.
+    pub fn follow(&self, generation: Generation, other: OtherCluster) -> bool {
+        self.state.send_if_modified(|state| {
+            let Some(&(pinned, _)) = state.ids.get(generation) else { return false };
+            if state.generation() != generation || state.objection(other).is_some() {
+                return false;
             }
-            has_moved
-        });
-        result
+
+            let text = format!("cluster {pinned:x} was replaced by cluster {:x}", other.id);
+            if other.is_successor {
+                tracing::warn!("{text}; all sessions are lost");
+                state.replaced.insert(pinned);
+            } else {
+                report(format!("{text}, which was not recovered from it; all sessions are lost"));
+                state.unrelated_move = Some((Moment::now(), state.current.ttl.unwrap_or(TTL_DEFAULT)));
+            }
+            state.pin(other.id);
+            self.login.forget();
+            true
+        })
     }
 
-    /// Returns whether [`ClusterPin::observe`] would move to `other`.
-    pub fn would_move(&self, generation: Generation, other: OtherCluster) -> bool {
-        let state = self.state.borrow();
-        state.generation() == generation
-            && other.id != 0
-            && state.objection(other.id, other.revision).is_none()
+    /// Returns the mismatch for a call of `generation` that cluster `id` has refused.
+    pub fn reject(&self, generation: Generation, id: u64) -> Mismatch {
+        self.update(|state| state.reject(generation, id))
     }
 
-    /// Records that `other` has responded while the pinned cluster served.
-    pub fn record_rival(&self, other: OtherCluster) {
+    /// Returns why the client must never move to `other`, as a relative clause.
+    pub fn objection(&self, other: OtherCluster) -> Option<&'static str> {
+        self.state.borrow().objection(other)
+    }
+
+    pub fn record_replaced(&self, clusters: &[u64]) {
+        self.update(|state| state.replaced.extend(clusters));
+    }
+
+    pub fn record_bystanders(&self, clusters: impl IntoIterator<Item = u64>) {
+        self.update(|state| state.bystanders.extend(clusters));
+    }
+
+    pub fn record_ignorer(&self, address: SocketAddr, id: u64) {
+        self.update(|state| state.current.ignorers.insert(address, id));
+    }
+
+    /// Returns the other cluster that has lately executed a request at `address`.
+    pub fn ignorer(&self, address: SocketAddr) -> Option<OtherCluster> {
+        let id = *self.state.borrow().current.ignorers.get(&address)?;
+        Some(OtherCluster { id, is_successor: false })
+    }
+
+    pub fn record_session(&self, ttl: Duration) {
+        self.update(|state| state.current.ttl = state.current.ttl.max(Some(ttl)));
+    }
+
+    /// Returns the time within which the holders of the pinned cluster stop without it.
+    pub fn ttl(&self) -> Duration {
+        self.state.borrow().current.ttl.unwrap_or(TTL_DEFAULT)
+    }
+
+    /// Returns the number of responses from the pinned cluster.
+    pub fn responses(&self) -> u64 {
+        self.state.borrow().current.responses
+    }
+
+    pub fn set_stranded(&self, reason: Option<String>) {
+        self.update(|state| state.current.stranded = reason);
+    }
+
+    /// Returns the error that ends loops, once no endpoint has been of use for a minute.
+    pub fn stranded(&self) -> Option<Error> {
+        self.state.borrow().current.stranded.clone().map(Error::wrong_cluster)
+    }
+
+    /// Returns the time until which instances may still be missing, if the client has ever moved to a
+    /// cluster that did not replace its own.
+    pub fn refilled_at(&self) -> Option<Moment> {
+        self.state.borrow().unrelated_move.map(|(moved_at, ttl)| moved_at.after(ttl))
+    }
+
+    /// Changes the state without ending the generation.
+    fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut result = None;
         self.state.send_if_modified(|state| {
-            state.rivals.insert(other.id, other.is_successor);
+            result = Some(change(state));
             false
         });
-    }
-
-    /// Returns the mismatch for a call of `generation` at cluster `id`. `reason` is a relative clause.
-    pub fn reject(&self, generation: Generation, id: u64, reason: &str) -> Mismatch {
-        let pinned = self.id(generation);
-        let mut mismatch = Mismatch::Moved;
-        self.state.send_if_modified(|state| {
-            mismatch = state.reject(id, pinned, reason);
-            false
-        });
-        mismatch
+        result.expect("the closure has run")
     }
 
     /// Returns the cluster ID of `generation`, or 0 before the first response.
@@ -169,45 +257,32 @@ impl State {
         self.ids.len().saturating_sub(1)
     }
 
-    /// Returns why the client must not move to another cluster, as a relative clause.
-    fn objection(&self, id: u64, revision: i64) -> Option<String> {
-        if self.ids.iter().any(|(left, _)| *left == id) {
-            Some("which this client has left".to_owned())
-        } else if revision < self.revision {
-            Some(format!("whose revision {revision} is below {}", self.revision))
+    fn objection(&self, other: OtherCluster) -> Option<&'static str> {
+        if self.replaced.contains(&other.id) {
+            Some("which was replaced")
         } else {
-            (self.rivals.get(&id) == Some(&false)).then(|| "which has served beside it".to_owned())
+            (self.bystanders.contains(&other.id) && !other.is_successor)
+                .then_some("which has served beside it")
         }
-    }
-
-    /// Pins the cluster `id`, unless there is an objection.
-    fn observe(&mut self, id: u64, revision: i64) -> Result<(), Mismatch> {
-        match self.ids.last().map(|(pinned, _)| *pinned) {
-            None => self.pin(id),
-            Some(pinned) if pinned == id => {}
-            Some(pinned) => {
-                if let Some(objection) = self.objection(id, revision) {
-                    return Err(self.reject(id, pinned, &objection));
-                }
-                tracing::warn!("cluster {pinned:x} was replaced by cluster {id:x}; all sessions are lost");
-                self.pin(id);
-            }
-        }
-
-        self.revision = self.revision.max(revision);
-        Ok(())
     }
 
     fn pin(&mut self, id: u64) {
         let metadata = HeaderValue::try_from(format!("{id:x}")).expect("digits are a valid header value");
         self.ids.push((id, metadata));
+        self.current = Pinned::default();
     }
 
-    fn reject(&mut self, id: u64, pinned: u64, reason: &str) -> Mismatch {
-        let text = format!(
-            "expected cluster {pinned:x}, but found cluster {id:x}, {reason}; restart the application if \
-             the change is intended, or else check the endpoints or restore the data"
+    fn reject(&mut self, generation: Generation, id: u64) -> Mismatch {
+        let pinned = match self.ids.last() {
+            Some((pinned, _)) if self.generation() == generation => *pinned,
+            _ => return Mismatch::Moved,
+        };
+
+        let sequel = self.objection(OtherCluster { id, is_successor: false }).map_or(
+            "which this client follows once all its endpoints have led there for one TTL".to_owned(),
+            |objection| format!("{objection}; check the endpoints"),
         );
+        let text = format!("expected cluster {pinned:x}, but found cluster {id:x}, {sequel}");
         if std::mem::replace(&mut self.rejected, id) != id {
             report(format!("skipping an endpoint: {text}"));
         }
@@ -293,8 +368,6 @@ impl HttpBody for CheckedBody {
 
 #[cfg(test)]
 mod tests {
-    use std::assert_matches;
-
     use tenure_proto::etcdserverpb::RangeResponse;
     use tenure_proto::mvccpb::KeyValue;
 
@@ -314,23 +387,37 @@ mod tests {
         [&[0], &(message.len() as u32).to_be_bytes()[..], &message].concat()
     }
 
+    fn unrelated(id: u64) -> OtherCluster {
+        OtherCluster { id, is_successor: false }
+    }
+
+    fn successor(id: u64) -> OtherCluster {
+        OtherCluster { id, is_successor: true }
+    }
+
     #[test]
-    fn client_moves_only_forwards_and_never_returns() {
+    fn no_response_moves_the_client_whatever_its_revision() {
         let pin = pinned(0xa, 10);
         assert_eq!(pin.observe(0, 0, 99), Ok(()));
-        assert_eq!(pin.observe(0, 0xa, 5), Ok(()));
-        assert_matches!(pin.observe(0, 0xb, 9), Err(Mismatch::Rejected(_)));
-        assert_eq!(pin.check(0), Ok(()));
+        assert_eq!(pin.observe(0, 0xb, 99), Err(Mismatch::Ignored(0xb)));
+        assert_eq!((pin.check(0), pin.revision()), (Ok(()), 10));
 
-        assert_eq!(pin.observe(0, 0xb, 10), Err(Mismatch::Moved));
-        assert_eq!(pin.observe(0, 0xb, 11), Err(Mismatch::Moved));
-        assert_eq!(pin.observe(1, 0xb, 11), Ok(()));
+        assert!(pin.follow(0, unrelated(0xb)));
+        assert_eq!(pin.observe(0, 0xb, 2), Err(Mismatch::Moved));
+        assert_eq!((pin.observe(1, 0xb, 2), pin.revision()), (Ok(()), 2));
         assert!(pin.check(0).is_err());
+    }
 
-        for generation in [0, 1] {
-            assert_matches!(pin.observe(generation, 0xa, 99), Err(Mismatch::Rejected(_)));
-        }
-        assert_eq!(pin.generation(), 1);
+    #[test]
+    fn client_returns_to_a_cluster_unless_that_was_replaced_or_has_served_beside_its_own() {
+        let pin = pinned(0xa, 10);
+        pin.record_bystanders([0xc]);
+        pin.record_replaced(&[0xd]);
+        assert!(!pin.follow(0, unrelated(0xc)) && !pin.follow(0, successor(0xd)));
+
+        assert!(pin.follow(0, unrelated(0xb)) && pin.follow(1, unrelated(0xa)));
+        assert!(pin.follow(2, successor(0xc)));
+        assert!(!pin.follow(3, unrelated(0xa)) && !pin.follow(2, unrelated(0xe)));
     }
 
     #[test]

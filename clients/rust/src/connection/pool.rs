@@ -21,6 +21,7 @@ use super::choice::Choice;
 use super::clock::Moment;
 use super::dialer::Dialer;
 use super::error::Error;
+use super::following::Following;
 use super::login::{Channel, Login};
 use super::options::Options;
 use super::pin::{ClusterPin, Generation};
@@ -55,6 +56,7 @@ pub(crate) struct Pool {
     served: AtomicBool,
     login: Arc<Login>,
     pub pin: Arc<ClusterPin>,
+    pub following: Following,
     pub split: Split,
     /// The runtime in which the client was created, which drives its connections.
     runtime: tokio::runtime::Handle,
@@ -220,6 +222,7 @@ impl Pool {
             served: AtomicBool::new(false),
             login: login.clone(),
             pin: Arc::new(ClusterPin::new(login.clone())),
+            following: Following::default(),
             split: Split::default(),
             runtime: tokio::runtime::Handle::current(),
             options: options.clone(),

@@ -45,6 +45,7 @@ impl Pool {
     /// Records a successful attempt, and starts a survey if one is due.
     pub fn record_success(self: &Arc<Pool>, route: Route, sent: Moment, may_wait: bool) {
         self.mark_served();
+        self.inquire(route.generation);
 
         let now = Moment::now();
         let term = self.pin.term();
@@ -169,7 +170,10 @@ impl Pool {
         match timeout(PROBE_TIMEOUT, client.probe(ProbeRequest {})).await.ok()? {
             // Only errors of the transport have a source.
             Err(status) if std::error::Error::source(&status).is_some() => None,
-            response => Some(response.map(tonic::Response::into_inner)),
+            response => {
+                let response = response.map(tonic::Response::into_inner);
+                Some(response.inspect(|response| self.pin.record_replaced(&response.replaces)))
+            }
         }
     }
 }

@@ -1,6 +1,5 @@
-//! Finds endpoints that lead to another cluster, where other processes can get the same locks. Keeps
-//! the client with its own, and refuses grants while both serve. "Cluster IDs" in
-//! `docs/internals/holder-protocol.md` has the rule.
+//! Finds endpoints that lead to another cluster, where other processes can get the same locks, and
+//! refuses grants while both serve. "Cluster IDs" in `docs/internals/holder-protocol.md` has the rule.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -23,7 +22,7 @@ use tracing::subscriber::NoSubscriber;
 use super::address;
 use super::client::{Client, Retry};
 use super::clock::Moment;
-use super::error::{Error, Mismatch, OtherCluster, refusing_cluster};
+use super::error::{Error, OtherCluster, refusing_cluster};
 use super::login::CLUSTER_ID;
 use super::pin::Generation;
 use super::pool::{Alternative, Member, Pool, Route};
@@ -47,8 +46,13 @@ pub(crate) struct Split {
     first_wait: OnceCell<()>,
     /// The addresses that have refused the pinned ID, and have not been found harmless since.
     suspects: Mutex<BTreeSet<SocketAddr>>,
-    /// When probes last found the pinned cluster serving. Held while they run.
-    served_at: tokio::sync::Mutex<Option<Moment>>,
+}
+
+impl Split {
+    /// Records an address that has refused the pinned ID.
+    pub fn suspect(&self, address: SocketAddr) {
+        self.suspects.lock().insert(address);
+    }
 }
 
 impl Client {
@@ -130,16 +134,14 @@ impl Pool {
         self.split.outstanding.send_if_modified(|outstanding| outstanding.remove(&index));
 
         for other in refusals.into_iter().flatten() {
-            if self.ready_member(route, &self.addresses_except(None).await).await.is_some() {
-                self.pin.record_rival(other);
-            }
+            self.consider(route.generation, other);
         }
     }
 
     /// Probes an address. If another cluster refuses, returns that, and makes the address a suspect.
     async fn refusal(&self, route: Route, target: &Alternative) -> Option<OtherCluster> {
         let other = refusing_cluster(&self.probe(route, target.channel.clone()).await?.err()?)?;
-        self.split.suspects.lock().insert(target.address);
+        self.split.suspect(target.address);
         Some(other)
     }
 
@@ -161,6 +163,7 @@ impl Pool {
             && is_ready_in(other, suspect).await
             && let Some(own) = self.ready_member(route, all).await
         {
+            self.pin.record_bystanders([other.id]);
             return Err(Error::two_clusters(format!(
                 "the endpoints lead to two clusters, which can grant the same lock: {} is in cluster {:x}, and \
                  {} is in cluster {:x}; stop one of them, or remove it from the endpoints",
@@ -173,33 +176,6 @@ impl Pool {
 
         self.split.suspects.lock().remove(&suspect.address);
         Ok(())
-    }
-
-    /// Moves to the cluster that has refused a call at `route`, unless the pinned one serves or has
-    /// another objection. The decision is made even if the caller gives up.
-    pub async fn consider(self: &Arc<Pool>, route: Route, other: OtherCluster) -> Result<(), Mismatch> {
-        let refused_at = Moment::now();
-        let refuser = self.member(route).dialer.current();
-        self.split.suspects.lock().extend(refuser);
-
-        let pool = self.clone();
-        let decision = tokio::spawn(async move {
-            // Refusals that arrive during the probes share their result.
-            let mut served_at = pool.split.served_at.lock().await;
-            if !pool.pin.would_move(route.generation, other)
-                || (*served_at < Some(refused_at)
-                    && pool.ready_member(route, &pool.addresses_except(refuser).await).await.is_none())
-            {
-                return pool.pin.observe(route.generation, other.id, other.revision);
-            }
-            if *served_at < Some(refused_at) {
-                *served_at = Some(Moment::now());
-            }
-
-            pool.pin.record_rival(other);
-            Err(pool.pin.reject(route.generation, other.id, "which serves beside it"))
-        });
-        decision.await.unwrap_or(Ok(()))
     }
 
     /// Returns the index of a ready member of the pinned cluster. Waits for the end of an election.

@@ -170,6 +170,7 @@ impl Session {
         let SessionLease { id, ttl_s, generation, sent, is_plain_lease } =
             SessionLease::obtain(client, whole_seconds(ttl).max(1), labels).await?;
         let client = &client.without_deadline();
+        client.pool().pin.record_session(seconds(ttl_s));
         client.pool().look_for_split();
 
         let deadline = Deadline::confirmed(seconds(ttl_s), sent, Moment::now());

@@ -344,6 +344,7 @@ async fn wait_until_dequeued(acquisition: &Acquisition, mut reported: Option<Rep
 /// A held lock, which dereferences to [`Held`]. Call [`Locked::release`] to release it, or drop it
 /// to release it in the background. Release even a lost lock once the work has stopped; otherwise
 /// the next holder has to wait for the TTL.
+#[must_use = "the lock is released when this is dropped"]
 pub struct Locked {
     held: Held,
     acquisition: Acquisition,

@@ -4,12 +4,13 @@
 mod heartbeats;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{AbortHandle, Abortable, BoxFuture};
 use parking_lot::Mutex;
+use tenure_proto::registry::DEFAULT_SHUTDOWN_DELAY_S;
 use tenure_proto::tenure::v1::register_response::Outcome as RegisterOutcome;
 use tenure_proto::tenure::v1::set_instance_request::Change;
 use tenure_proto::tenure::v1::set_instance_response::Outcome as SetOutcome;
@@ -26,9 +27,10 @@ use super::resolver::Resolver;
 use crate::api::stubs::registry;
 use crate::connection::backoff::Backoff;
 use crate::connection::client::{Client, Retry};
-use crate::connection::clock::{unix_ms, whole_seconds};
-use crate::connection::error::Error;
+use crate::connection::clock::{seconds, unix_ms, whole_seconds};
+use crate::connection::error::{Error, WRONG_CLUSTER};
 use crate::connection::lifecycle::Resource;
+use crate::connection::split::report;
 
 /// The [`Error::reason`] of a refused registration whose id belongs to another live process.
 pub const ALREADY_REGISTERED: &str = "ALREADY_REGISTERED";
@@ -70,7 +72,8 @@ impl Registry {
     }
 
     /// Finds the routable instances of a service and keeps the set up to date. Returns once the
-    /// current set is known.
+    /// current set is known or, in an outage that outlasts the request timeout, with none until it is. The
+    /// client keeps one watch for some minutes after its last resolver, so call this for each request.
     pub async fn resolve(&self, service: &str) -> Result<Resolver, Error> {
         Resolver::start(self.client.clone(), service).await
     }
@@ -261,12 +264,14 @@ impl Instance {
             changed: Notify::new(),
             stopped: watch::Sender::new(false),
             was_removed: AtomicBool::new(false),
+            shutdown_delay_s: AtomicI64::new(DEFAULT_SHUTDOWN_DELAY_S),
             ending: Mutex::default(),
             may_be_anothers: AtomicBool::new(first.is_err() && !self.takeover),
             failure: Mutex::default(),
             has_new_failure: Notify::new(),
             client: self.client.clone(),
         });
+        shared.set_shutdown_delay(first.as_ref().map_or(0, |first| first.shutdown_delay_s));
         self.client.lifecycle().adopt(shared.clone()).await?;
         // A shutdown that began during the request may have missed this instance.
         if self.client.lifecycle().is_shutting_down() {
@@ -283,6 +288,7 @@ impl Instance {
 /// A registered instance. Others can find it for as long as this value exists. If it is dropped
 /// without [`Registered::deregister`], the instance counts as lost after its TTL. If a panic drops it, the
 /// instance is removed as failed.
+#[must_use = "the instance is lost when this is dropped"]
 pub struct Registered {
     shared: Arc<Shared>,
 }
@@ -310,6 +316,7 @@ struct Shared {
     stopped: watch::Sender<bool>,
     /// Someone else has deregistered the instance.
     was_removed: AtomicBool,
+    shutdown_delay_s: AtomicI64,
     /// What the deregistration says about the work.
     ending: Mutex<DeregisterRequest>,
     /// The instance is not registered yet, and another process may have its id.
@@ -393,8 +400,8 @@ impl Registered {
         Ok(())
     }
 
-    /// Waits until another process has taken the id, or the client is closed. From then on this
-    /// instance sends no heartbeats.
+    /// Waits until another process has taken the id, [`Registered::error`] has ended the registration, or
+    /// the client is closed. From then on this instance sends no heartbeats.
     pub async fn replaced(&self) {
         let mut stopped = self.shared.stopped.subscribe();
         // This cannot fail, as the sender lives as long as `self`.
@@ -415,6 +422,24 @@ impl Registered {
     /// instance.
     pub fn was_removed(&self) -> bool {
         self.shared.was_removed.load(Ordering::Relaxed)
+    }
+
+    /// Returns the error that has ended the registration. Its reason is [`WRONG_CLUSTER`].
+    pub fn error(&self) -> Option<Error> {
+        self.shared.failure.lock().clone().filter(|error| error.reason() == WRONG_CLUSTER)
+    }
+
+    /// Returns the time for which callers may still use the instance after its deregistration, as the
+    /// server has told it.
+    pub fn shutdown_delay(&self) -> Duration {
+        seconds(self.shared.shutdown_delay_s.load(Ordering::Relaxed))
+    }
+
+    /// Removes the instance, and waits for the [`Registered::shutdown_delay`]. Close its port afterwards.
+    pub async fn leave(self) -> Result<(), Error> {
+        self.withdraw().await?;
+        tokio::time::sleep(self.shutdown_delay()).await;
+        Ok(())
     }
 
     /// Declares that the work is complete, so that the service is not reported as stopped after the
@@ -447,7 +472,11 @@ impl Resource for Shared {
         let incarnation = self.desired.lock().registration.incarnation;
         let request = DeregisterRequest { service, id, incarnation, ..self.ending.lock().clone() };
         let send = |channel, request| async move { registry(channel).deregister(request).await };
-        Box::pin(async move { self.client.call(Retry::Stateless, request, send).await.map(drop) })
+        Box::pin(async move {
+            let response = self.client.call(Retry::Stateless, request, send).await?;
+            self.set_shutdown_delay(response.shutdown_delay_s);
+            Ok(())
+        })
     }
 
     fn ask_to_stop(&self) -> bool {
@@ -543,6 +572,23 @@ impl Shared {
             let (service, id) = self.desired.lock().identity();
             tracing::warn!(service, id, %error, "cannot keep the instance registered");
             self.has_new_failure.notify_one();
+        }
+    }
+
+    /// Ends the registration if the client is stranded, and returns whether it has.
+    fn ends_stranded(&self) -> bool {
+        let Some(error) = self.client.pool().pin.stranded() else { return false };
+        let (service, id) = self.desired.lock().identity();
+        report(format!("instance {id} of {service} is no longer registered: {error}"));
+        *self.failure.lock() = Some(error);
+        self.stopped.send_replace(true);
+        true
+    }
+
+    /// Keeps the figure of a response, unless it has none.
+    fn set_shutdown_delay(&self, delay_s: i64) {
+        if delay_s > 0 {
+            self.shutdown_delay_s.store(delay_s, Ordering::Relaxed);
         }
     }
 

@@ -5,17 +5,19 @@
 //! Every stream starts with a snapshot. A revision to resume from could belong to a history that
 //! the cluster has lost.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
+use tenure_proto::registry::traffic_shares;
 use tenure_proto::tenure::v1::service_range::Which;
 use tenure_proto::tenure::v1::watch_instances_response::Event;
 use tenure_proto::tenure::v1::{
     Instance, InstanceSelector, ServiceRange, WatchInstancesRequest, WatchInstancesResponse,
 };
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
+use tokio::time::timeout;
 
 use super::balance::{Balancer, Picked, instance_key};
 use crate::api::stubs::registry;
@@ -23,9 +25,15 @@ use crate::connection::client::Client;
 use crate::connection::clock::Moment;
 use crate::connection::error::Error;
 use crate::connection::feed::{Feed, HEARTBEAT};
+use crate::connection::pin::ClusterPin;
+use crate::connection::split::report;
 
 /// Time between a refusal of the watch and the next attempt.
 const REFUSAL_DELAY: Duration = Duration::from_secs(2);
+/// The limits of the watches that no resolver uses. They outlast an outage for callers that resolve for
+/// each request.
+const IDLE_VIEWS_MAX: usize = 64;
+const IDLE_MAX: Duration = Duration::from_mins(10);
 
 /// The routable instances of a service, kept up to date.
 ///
@@ -44,51 +52,139 @@ pub struct Resolver {
     state: watch::Receiver<ResolverState>,
     /// The set that [`Resolver::changed`] reported last.
     seen: Arc<Vec<Instance>>,
-    balancer: Balancer,
-    task: JoinHandle<()>,
+    view: Arc<View>,
+    client: Client,
 }
 
 #[derive(Clone)]
 struct ResolverState {
     instances: Arc<Vec<Instance>>,
+    is_loaded: bool,
     /// Time of the last message from the registry.
     last_received: Moment,
     error: Option<Error>,
 }
 
-impl Drop for Resolver {
-    fn drop(&mut self) {
-        self.task.abort();
+/// The one watch of a service, which its resolvers share. It ends when the last reference is dropped.
+struct View {
+    service: String,
+    state: watch::Receiver<ResolverState>,
+    balancer: Balancer,
+    /// Ends the wait for the first snapshot.
+    give_up: Moment,
+}
+
+/// A client's watches, the longest unused first, each with the time of its last use.
+#[derive(Default)]
+struct Views(Mutex<VecDeque<(Arc<View>, Moment)>>);
+
+impl Views {
+    /// Returns the service's watch, and starts one if there is none that works.
+    fn get(self: &Arc<Views>, client: &Client, service: &str) -> Arc<View> {
+        let mut views = self.0.lock();
+        let index = views.iter().position(|(view, _)| view.service == service);
+        let known =
+            index.and_then(|index| views.remove(index)).map(|(view, _)| view).filter(|view| view.works());
+
+        let view = known.unwrap_or_else(|| View::start(client, service, Arc::downgrade(self)));
+        views.push_back((view.clone(), Moment::now()));
+        view
+    }
+
+    /// Ends the watches without a resolver that are too old or too many.
+    fn prune(&self) {
+        let now = Moment::now();
+        let is_idle = |view: &Arc<View>| Arc::strong_count(view) == 1;
+        let mut views = self.0.lock();
+
+        let mut surplus =
+            views.iter().filter(|(view, _)| is_idle(view)).count().saturating_sub(IDLE_VIEWS_MAX);
+        views.retain_mut(|(view, used_at)| {
+            if !is_idle(view) {
+                *used_at = now;
+                return true;
+            }
+            let stays = surplus == 0 && now.since(*used_at) < IDLE_MAX && view.works();
+            surplus = surplus.saturating_sub(1);
+            stays
+        });
     }
 }
 
-impl Resolver {
-    /// Starts watching the service's routable instances, and waits for the first complete snapshot.
-    pub(crate) async fn start(client: Client, service: &str) -> Result<Resolver, Error> {
+impl View {
+    fn start(client: &Client, service: &str, views: Weak<Views>) -> Arc<View> {
         let request = WatchInstancesRequest {
             services: Some(ServiceRange { which: Some(Which::Service(service.to_owned())) }),
             selector: Some(InstanceSelector { routable: true, ..InstanceSelector::default() }),
             ..WatchInstancesRequest::default()
         };
-        let feed = Feed::new(client, request, |channel, request| {
+        let feed = Feed::new(client.detached(), request, |channel, request| {
             Box::pin(async move { registry(channel).watch(request).await })
         })
         .across_clusters(|_| {});
 
-        let seen: Arc<Vec<Instance>> = Arc::default();
-        let initial = ResolverState { instances: seen.clone(), last_received: Moment::now(), error: None };
+        let now = Moment::now();
+        let initial =
+            ResolverState { instances: Arc::default(), is_loaded: false, last_received: now, error: None };
         let (sender, state) = watch::channel(initial);
-        let task = tokio::spawn(follow(feed.with_heartbeat(HEARTBEAT), sender));
+        let pin = client.pool().pin.clone();
+        client.pool().spawn(async move {
+            let expire = async {
+                loop {
+                    tokio::time::sleep(IDLE_MAX / 10).await;
+                    views.upgrade().inspect(|views| views.prune());
+                }
+            };
+            tokio::select! {
+                biased;
+                () = sender.closed() => {}
+                () = follow(feed.with_heartbeat(HEARTBEAT), &pin, &sender) => {}
+                () = expire => {}
+            }
+        });
 
-        let mut resolver = Resolver { state, seen, balancer: Balancer::default(), task };
-        resolver.changed().await?;
-        Ok(resolver)
+        let give_up = now.after(client.options().request_timeout);
+        Arc::new(View { service: service.to_owned(), state, balancer: Balancer::default(), give_up })
     }
 
-    /// Returns the routable instances, ordered by id. While no member can be reached, these are the
-    /// last known ones.
+    /// Returns false if the watch has ended, or was refused before its first snapshot.
+    fn works(&self) -> bool {
+        let is_refused = |state: &ResolverState| !state.is_loaded && state.error.is_some();
+        self.state.has_changed().is_ok() && !is_refused(&self.state.borrow())
+    }
+}
+
+impl Resolver {
+    /// Returns a resolver of the service's routable instances, after the first complete snapshot. In an
+    /// outage that outlasts the request timeout, it starts with none.
+    pub(crate) async fn start(client: Client, service: &str) -> Result<Resolver, Error> {
+        let views = client.attachment::<Views>();
+        let view = views.get(&client, service);
+        views.prune();
+
+        let mut state = view.state.clone();
+        let patience = view.give_up.since(Moment::now());
+        let is_settled = |state: &ResolverState| state.is_loaded || state.error.is_some();
+        if timeout(patience, state.wait_for(is_settled)).await.is_err() && !patience.is_zero() {
+            report(format!("cannot resolve service {service} yet, so it has no instances"));
+        }
+
+        let ResolverState { instances: seen, is_loaded, error, .. } = state.borrow().clone();
+        match error.filter(|_| !is_loaded) {
+            _ if client.lifecycle().is_closed() => Err(Error::Closed),
+            Some(error) => Err(error),
+            None => Ok(Resolver { state, seen, view, client }),
+        }
+    }
+
+    /// Returns the instances that receive traffic, ordered by id; weight 0 counts only if all have it. While
+    /// no member can be reached, these are the last known ones. There are none once the client is closed.
     pub fn instances(&self) -> Arc<Vec<Instance>> {
-        self.state.borrow().instances.clone()
+        if self.client.lifecycle().is_closed() {
+            Arc::default()
+        } else {
+            self.state.borrow().instances.clone()
+        }
     }
 
     /// Returns the time since the last message from the registry, which sends one at least every
@@ -115,7 +211,7 @@ impl Resolver {
             }
 
             if self.state.changed().await.is_err() {
-                return Err(Error::refused("the registry watch has stopped"));
+                return Err(Error::Closed);
             }
         }
     }
@@ -127,7 +223,7 @@ impl Resolver {
     /// The request counts as in flight until the returned value is dropped. Returns `None` if there
     /// is no instance.
     pub fn pick(&self) -> Option<Picked> {
-        self.balancer.pick(&self.instances())
+        self.view.balancer.pick(&self.instances())
     }
 }
 
@@ -135,7 +231,8 @@ impl Resolver {
 /// because a permission may come back.
 async fn follow(
     mut feed: Feed<WatchInstancesRequest, WatchInstancesResponse>,
-    sender: watch::Sender<ResolverState>,
+    pin: &ClusterPin,
+    sender: &watch::Sender<ResolverState>,
 ) {
     let mut mirror = Mirror::default();
     let mut open_count = 0;
@@ -154,6 +251,14 @@ async fn follow(
         if feed.open_count != open_count {
             open_count = feed.open_count;
             mirror.discard_partial_snapshot();
+
+            // An unrelated cluster lacks the instances that have not followed it yet.
+            let pause = pin.refilled_at().map_or(Duration::ZERO, |time| time.since(Moment::now()));
+            if !pause.is_zero() && !mirror.instances.is_empty() {
+                feed.restart();
+                tokio::time::sleep(pause).await;
+                continue;
+            }
         }
 
         let changed = response.event.is_some_and(|event| mirror.apply(event));
@@ -161,8 +266,9 @@ async fn follow(
         sender.send_modify(|state| {
             state.last_received = Moment::now();
             state.error = None;
+            state.is_loaded = mirror.is_loaded;
             if changed {
-                state.instances = Arc::new(mirror.instances.values().cloned().collect());
+                state.instances = Arc::new(mirror.receivers());
             }
         });
     }
@@ -180,6 +286,11 @@ struct Mirror {
 }
 
 impl Mirror {
+    fn receivers(&self) -> Vec<Instance> {
+        let shares = traffic_shares(self.instances.values(), |instance| instance.weight);
+        shares.into_iter().map(|(_, instance)| instance.clone()).collect()
+    }
+
     /// Discards the parts of an interrupted snapshot.
     fn discard_partial_snapshot(&mut self) {
         self.partial_snapshot.clear();

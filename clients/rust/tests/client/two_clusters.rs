@@ -1,6 +1,5 @@
 //! Tests a client whose endpoints lead to two different clusters.
 
-use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use tenure_client::{CLUSTER_CHANGED, Client, Error, Options, TWO_CLUSTERS};
@@ -48,9 +47,9 @@ async fn pinned_client(first: &Side, second: &Side) -> Client {
 }
 
 #[tokio::test]
-async fn cluster_with_a_lower_revision_is_skipped() {
-    let own = Side::start("own", 5).await;
-    let other = Side::start("other", 1).await;
+async fn other_cluster_is_skipped_while_an_endpoint_is_silent() {
+    let own = Side::start("own", 1).await;
+    let other = Side::start("other", 5).await;
     let client = pinned_client(&own, &other).await;
     let session = client.session(TIMEOUT).await.unwrap();
 
@@ -63,39 +62,6 @@ async fn cluster_with_a_lower_revision_is_skipped() {
     own.proxy.set(Mode::Pass);
     assert_eq!(name(&client).await.unwrap(), "own");
     session.check().unwrap();
-}
-
-#[tokio::test]
-async fn client_moves_to_a_higher_revision_and_never_returns() {
-    let old = Side::start("old", 1).await;
-    let new = Side::start("new", 20).await;
-    let client = pinned_client(&old, &new).await;
-    // A cluster that the first session finds beside its own would be refused for good.
-    new.proxy.set(Mode::Cut);
-    let locked = client.lock("job").ttl(TIMEOUT).acquire().await.unwrap();
-    assert_eq!(name(&client).await.unwrap(), "old");
-    // A cluster's first grant can raise its revision to the time.
-    new.cluster.client().lock("later").run(async |_| ()).await.unwrap();
-    new.proxy.set(Mode::Pass);
-
-    // Asking for the status of all endpoints is no reason to move.
-    assert!(client.status().await.iter().all(|member| member.status.is_ok()));
-    locked.check().unwrap();
-
-    old.proxy.set(Mode::Cut);
-    assert_eq!(name(&client).await.unwrap(), "new");
-    assert_matches!(locked.check(), Err(Error::Lost(text)) if text.contains(&new.id));
-    assert_eq!(locked.kv().put("name", "stale").await.unwrap_err().reason(), CLUSTER_CHANGED);
-    locked.release().await.unwrap();
-
-    let direct = old.cluster.client();
-    for _ in 0..30 {
-        direct.kv().put("name", "old").await.unwrap();
-    }
-    old.proxy.set(Mode::Pass);
-    new.proxy.set(Mode::Cut);
-    let text = name(&client).await.unwrap_err().to_string();
-    assert!(text.contains("which this client has left"), "{text}");
 }
 
 #[tokio::test]
@@ -112,6 +78,8 @@ async fn client_stays_with_its_cluster_and_never_adopts_one_that_served_beside_i
 
     own.proxy.set(Mode::Cut);
     assert_eq!(name(&client).await.unwrap(), "own");
+
+    assert_eq!(client.lock("job").acquire().await.err().unwrap().reason(), TWO_CLUSTERS);
 
     second.set(Mode::Cut);
     let text = name(&client).await.unwrap_err().to_string();
@@ -164,7 +132,7 @@ async fn late_second_cluster_spares_holders_but_not_waiters() {
     let (waited, ()) = tokio::join!(with_timeout(lock.acquire()), meet_other_and_release);
 
     assert_eq!(waited.err().unwrap().reason(), TWO_CLUSTERS);
-    own.cluster.client().lock("job").acquire_within(TIMEOUT / 2).await.unwrap().unwrap();
+    assert!(own.cluster.client().lock("job").acquire_within(TIMEOUT / 2).await.unwrap().is_some());
 }
 
 #[tokio::test]
@@ -201,14 +169,14 @@ async fn first_request_waits_only_for_an_address_that_cannot_be_a_member() {
 }
 
 #[tokio::test]
-async fn recreated_server_is_reported_until_it_is_ahead() {
+async fn calls_fail_until_the_client_follows_a_recreated_server() {
     const TTL: Duration = Duration::from_secs(3);
     let mut cluster = Cluster::single();
     let client = cluster.client();
     let lock = client.lock("job").ttl(TTL);
     let locked = lock.acquire().await.unwrap();
     let waiter = tokio::spawn({
-        let lock = lock.clone().ttl(TIMEOUT);
+        let lock = lock.clone().ttl(5 * TTL);
         async move { lock.acquire().await.err().unwrap() }
     });
     wait_until("the waiter is queued", || async { lock.inspect().await.unwrap().waiters.len() == 1 }).await;
@@ -237,16 +205,13 @@ async fn recreated_server_is_reported_until_it_is_ahead() {
     ];
     for error in errors {
         assert_eq!(error.reason(), CLUSTER_CHANGED, "{error}");
-        assert!(error.to_string().contains("restore the data"), "{error}");
+        assert!(error.to_string().contains("for one TTL"), "{error}");
     }
     with_timeout(locked.lost()).await;
 
     let fresh = cluster.client();
-    fresh.lock("first").run(async |_| ()).await.unwrap();
-    for _ in 0..50 {
-        fresh.kv().put("name", "new").await.unwrap();
-    }
     with_timeout(terms.recv()).await.unwrap();
+    assert_eq!(client.check_continuity().unwrap_err().reason(), CLUSTER_CHANGED);
     let resolver = fresh.registry().resolve("web").await.unwrap();
     wait_until("the instance is registered again", || async { resolver.instances().len() == 1 }).await;
 }

@@ -255,3 +255,16 @@ fn overlapping_projection_targets_are_rejected() {
     fixture.register_as(request);
     assert_eq!(keys(&fixture.store), ["web/0"]);
 }
+
+#[test]
+fn shutdown_delay_outlasts_the_records_that_a_projection_lets_resolvers_cache() {
+    let delay_s = |projections: &[Projection]| {
+        let instance = instance_at("a", &[endpoint("", "10.0.0.1", 80)]);
+        Fixture::with_policy(policy(projections)).register(instance).shutdown_delay_s
+    };
+
+    assert_eq!(delay_s(&[]), 2);
+    assert_eq!(delay_s(&[into_naming("web", "")]), 2);
+    // The records have a TTL of 7 s.
+    assert_eq!(delay_s(&[into_naming("web", ""), into_skydns("web.local", "")]), 10);
+}

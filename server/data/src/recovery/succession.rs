@@ -43,6 +43,12 @@ pub fn replaced_by_restore(
     merge(declared.into_iter().chain(lineage.into_iter().map(weaken)))
 }
 
+/// Returns the IDs of the clusters that `timeline` replaces, whose clients must follow it.
+pub fn replaced_clusters(timeline: &Timeline) -> BTreeSet<u64> {
+    let restored_over = timeline.replaced.iter().map(|replaced| replaced.cluster);
+    restored_over.chain(timeline.predecessors.iter().copied()).collect()
+}
+
 /// Returns whether a member of `cluster` must stop, because its call for `target` has reached
 /// `receiver`, a member of `timeline`. `called` is the target's address; only the caller knows it.
 ///

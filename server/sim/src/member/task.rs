@@ -13,6 +13,7 @@ use tenure_data::data_dir::{Identity, Origin};
 use tenure_disk::store::{Memory, Store, StoreOptions};
 use tenure_disk::wal::{Wal, WalOptions, Workers};
 use tenure_disk::{Disk, FakeDisk};
+use tenure_proto::internal::{ReplacedCluster, Timeline};
 use tenure_state::LessorLimits;
 use tenured::joining::{self, Founding, Inquiry};
 use tenured::metrics::{Meters, Registry};
@@ -152,6 +153,13 @@ impl MemberTask {
         self.published.lock().wal = Some(wal.clone());
         let store = Store::in_memory(&self.memory, StoreOptions::default());
         let peers = Peers::new(identity.cluster, identity.member, self.net.clone(), self.config.election);
+        if !self.config.replaces.is_empty() {
+            // Without their members, none is told to stop, as if they never reached this cluster.
+            let replaced =
+                self.config.replaces.iter().map(|&cluster| ReplacedCluster { cluster, ..Default::default() });
+            let cluster = identity.cluster.0;
+            peers.set_timeline(Timeline { cluster, replaced: replaced.collect(), ..Default::default() });
+        }
 
         let incarnation = self.config.is_complete.then(|| rng.next_u64());
         tokio::spawn(drive_wal(wal.clone(), self.disk_ms.clone(), self.sync_ms.clone(), rng));
@@ -222,6 +230,7 @@ impl MemberTask {
             member: identity.member,
             name: format!("m{}", self.index + 1),
             client_urls: vec![format!("http://{}", Network::client_address(self.index))],
+            dns_names: None,
             founders: match identity.origin {
                 Origin::Founded => identity.first_members.clone(),
                 Origin::Joined => BTreeMap::new(),

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
+use tenure_data::recovery::replaced_clusters;
 use tenure_proto::EtcdError;
 use tenure_proto::etcdserverpb::RangeRequest;
 use tokio::sync::watch;
@@ -15,9 +16,10 @@ use tonic::{Code, Status};
 
 use crate::api::header::Headers;
 use crate::api::{patroni, reason};
-use crate::methods::{Audit, Method, Request, ServedBy};
+use crate::methods::{Audit, Method, Request, Rpc, ServedBy};
 use crate::node::View;
 use crate::peers::Peers;
+use crate::problems::Problems;
 use crate::raft::Health;
 use crate::retry::ErrorKind;
 
@@ -30,12 +32,13 @@ pub struct Preconditions {
     pub headers: Headers,
     pub view: Arc<View>,
     pub peers: Peers,
+    pub problems: Arc<Problems>,
     pub health: watch::Receiver<Health>,
 }
 
 impl Preconditions {
     pub fn check(&self, method: &Method, metadata: &HeaderMap, message: &Bytes) -> Result<(), Status> {
-        self.check_cluster(metadata)?;
+        self.check_cluster(method, metadata)?;
         check_member(method, metadata, message, &self.headers)?;
         self.check_disk(method)
     }
@@ -52,7 +55,7 @@ impl Preconditions {
     }
 
     /// Rejects a call that names another cluster. The ID 0 means that the client knows none yet.
-    fn check_cluster(&self, metadata: &HeaderMap) -> Result<(), Status> {
+    fn check_cluster(&self, method: &Method, metadata: &HeaderMap) -> Result<(), Status> {
         let own = self.headers.cluster_id();
         for value in metadata.get_all(&CLUSTER_ID) {
             let Some(expected) = value.to_str().ok().and_then(|text| u64::from_str_radix(text, 16).ok())
@@ -62,11 +65,14 @@ impl Preconditions {
                 )));
             };
             if expected != own && expected != 0 {
-                let is_successor = self.peers.timeline().is_some_and(|timeline| {
-                    timeline.source_cluster == expected
-                        || timeline.predecessors.contains(&expected)
-                        || timeline.replaced.iter().any(|replaced| replaced.cluster == expected)
-                });
+                // Clients that work in their own cluster probe all their endpoints too.
+                if !std::ptr::eq(method, Method::of(Rpc::MembersProbe)) {
+                    self.problems.record_misdirected_call(expected);
+                }
+                let is_successor = self
+                    .peers
+                    .timeline()
+                    .is_some_and(|timeline| replaced_clusters(timeline).contains(&expected));
                 let revision = self.view.machine().revision();
                 return Err(reason::cluster_changed(expected, own, revision, is_successor));
             }
@@ -124,7 +130,6 @@ pub fn no_leader() -> Status {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::methods::Rpc;
     use crate::raft::Leadership;
 
     /// Returns the methods that a member without a leader serves, except those of gRPC itself.

@@ -3,6 +3,7 @@
 mod watch;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
@@ -24,6 +25,8 @@ use crate::api::store::ClientStore;
 use crate::api::streams::{self, ResponseStream};
 use crate::api::{reason, reply};
 use crate::checks::{CheckResults, LATEST_MAX};
+use crate::dns::SERVICE_TTL_S;
+use crate::problems::Problems;
 use crate::runtime::offload;
 
 #[derive(Clone)]
@@ -31,6 +34,7 @@ pub struct RegistryService {
     pub headers: Headers,
     pub store: ClientStore,
     pub checks: CheckResults,
+    pub problems: Arc<Problems>,
     pub stopping: Receiver<bool>,
 }
 
@@ -59,6 +63,7 @@ impl Registry for RegistryService {
 
         let registry = self.store.registry(&store).limited(self.store.is_limited(&author));
         let mut response = claims::confirmed(&store, registry.register(request.into_inner()).await).await?;
+        self.allow_for_dns(&service, &mut response.shutdown_delay_s).await;
         response.header = self.header(response.header);
         Ok(Response::new(response))
     }
@@ -101,7 +106,10 @@ impl Registry for RegistryService {
     ) -> Result<Response<DeregisterResponse>, Status> {
         let (store, request) =
             self.store.open_for(request, |request| claims::to_write(SERVICE, &request.service)).await?;
-        Ok(Response::new(call_recipe!(self, store.deregister(request))))
+        let service = request.service.clone();
+        let mut response = call_recipe!(self, store.deregister(request));
+        self.allow_for_dns(&service, &mut response.shutdown_delay_s).await;
+        Ok(Response::new(response))
     }
 
     async fn set_instance(
@@ -267,6 +275,13 @@ impl RegistryService {
     /// Builds a full response header from a recipe's header, which carries only the revision.
     fn header(&self, recipe_header: Option<ResponseHeader>) -> Option<ResponseHeader> {
         Some(self.headers.at(Revision(recipe_header.map_or(0, |header| header.revision))))
+    }
+
+    /// Extends an instance's shutdown delay if a member's DNS may expose its service.
+    async fn allow_for_dns(&self, service: &str, delay_s: &mut i64) {
+        if self.problems.may_be_in_dns(service).await {
+            *delay_s = tenure_proto::registry::shutdown_delay_s(Some(SERVICE_TTL_S.into())).max(*delay_s);
+        }
     }
 
     /// Authorizes and processes a batch of heartbeats.

@@ -7,16 +7,18 @@ use tenure_data::recovery::replaces;
 use tenure_data::urls::Address;
 use tenure_grpc::internal::joining_client::JoiningClient;
 use tenure_problems::clocks::{Reading, SKEW_MAX_MS};
-use tenure_proto::internal::{ClusterDescription, DescribeRequest};
+use tenure_proto::internal::{ClusterDescription, DescribeRequest, DnsNames};
 
 use super::{Members, Refused};
 use crate::peers::Purpose;
 
 /// The state of a member that responds.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub struct Probed {
     pub applied: u64,
     pub clock: Reading,
+    /// `None` if its version does not tell them.
+    pub dns_names: Option<DnsNames>,
 }
 
 impl Members {
@@ -24,7 +26,8 @@ impl Members {
     /// quorum.
     pub async fn probe(&self, member: u64) -> Option<Probed> {
         if member == self.membership.local_id.0 {
-            return Some(Probed { applied: self.consensus.progress().applied, clock: Reading::default() });
+            let applied = self.consensus.progress().applied;
+            return Some(Probed { applied, clock: Reading::default(), dns_names: Some(self.dns_names()) });
         }
 
         let mut client = JoiningClient::new(self.membership.peers.channel(member, Purpose::Forwarding)?);
@@ -41,7 +44,15 @@ impl Members {
         // Assume that the remote clock was read halfway through the round trip.
         let round_trip_ms = self.clock.now_ms() - sent_ms;
         let ahead_ms = description.unix_ms.wrapping_sub(sent_unix_ms + round_trip_ms / 2).cast_signed();
-        Some(Probed { applied: description.applied, clock: Reading { ahead_ms, round_trip_ms } })
+        let ClusterDescription { applied, dns_names, .. } = description;
+        Some(Probed { applied, clock: Reading { ahead_ms, round_trip_ms }, dns_names })
+    }
+
+    /// Returns the names that this member's DNS exposes.
+    pub(super) fn dns_names(&self) -> DnsNames {
+        let auth_enabled = self.membership.view.auth_enabled();
+        let prefixes = self.settings.dns_names.as_ref().map(|names| names.prefixes(auth_enabled));
+        DnsNames { prefixes: prefixes.unwrap_or_default().to_vec() }
     }
 
     /// Fails if a recovered cluster runs at `peer_urls`, and would stop the members of this one when they

@@ -77,6 +77,7 @@ impl Joining for DescribeService {
         }
         let incarnations = peers.incarnations().table_for_peers();
         let voters = consensus.voters();
+        let dns_names = has_secret.then(|| self.members.dns_names());
 
         // Read before the members, so that the list is never older than this index.
         let applied = consensus.progress().applied;
@@ -107,6 +108,7 @@ impl Joining for DescribeService {
             timeline: peers.timeline().cloned(),
             process_id: peers.process_id(),
             secret_digest: peers.secret().required_digest().into(),
+            dns_names,
         }))
     }
 }

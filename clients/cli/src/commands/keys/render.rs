@@ -51,7 +51,8 @@ The filters `fromjson` and `tojson` parse and write JSON.
 
 A file is replaced only if its content changes, and keeps its owner and mode; CMD is then run. If a
 template cannot be rendered or fails --check, its file is left unchanged. Every failed step is
-retried, including CMD.
+retried, including CMD. If the endpoints lead to a cluster that was not recovered from the former
+one, and so may be empty, the files are left as they are, and tenure exits with 1.
 
 Examples:
   tenure render nginx.conf.tpl=/etc/nginx/nginx.conf --check 'nginx -t -c' \\
@@ -79,7 +80,7 @@ pub struct Render {
     /// new file is appended, unless the command uses "$1"
     #[arg(long, value_name = "COMMAND")]
     check: Option<String>,
-    /// Kill the check or CMD after this time, and count it as failed
+    /// Kill the check or CMD after this time, and count it as failed [default: 60s]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     timeout: Option<Duration>,
     /// Time to wait for further changes before rendering
@@ -186,7 +187,7 @@ impl Renderer {
     }
 
     /// Runs a pass after every change and after every failure. Reports each failure once, and the
-    /// recovery from it. Returns only if the triggers cannot be set up.
+    /// recovery from it. Returns only if the triggers cannot be set up, or the cluster has lost its data.
     async fn follow(&mut self, debounce: Duration) -> Result<(), Failure> {
         let templates = self.files.iter().map(|(template, _)| template.clone()).collect();
         let outputs = self.files.iter().map(|(_, target)| target.path().to_owned()).collect();
@@ -200,6 +201,7 @@ impl Renderer {
             let values = Values::new(self.client.clone());
             triggers.start_pass();
             let failures = self.run_pass(&values).await;
+            self.check_cluster()?;
             self.settling = Settling::LATER;
             let failures: Vec<String> = failures.iter().map(Failure::to_string).collect();
             triggers.finish_pass(&values);
@@ -223,12 +225,21 @@ impl Renderer {
         }
     }
 
+    fn check_cluster(&self) -> Result<(), Failure> {
+        let explain = |error| Failure::failed(format!("{error}; the files were left as they are"));
+        self.client.check_continuity().map_err(explain)
+    }
+
     /// Updates all files and reloads if necessary. A failing template does not hold back the others.
     async fn run_pass(&mut self, values: &Arc<Values>) -> Vec<Failure> {
         let mut failures = Vec::new();
         let mut written = Vec::new();
         for (template, target) in &mut self.files {
-            let was_written = match template::render_file(template, self.settling, values).await {
+            let content = template::render_file(template, self.settling, values).await;
+            if self.client.check_continuity().is_err() {
+                break;
+            }
+            let was_written = match content {
                 Ok(content) => update(target, content, &self.hooks).await,
                 Err(failure) => Err(failure),
             };

@@ -58,9 +58,9 @@ the flags from --id to --remote. SIGHUP reloads the file; an invalid file change
 directory, all files that end in .yaml, .yml or .json form one list.
 
 Exit codes: that of the command; 75 the ID is in use by a live process; 76 the ID was taken over or
-deregistered; 77 the cluster is unreachable, has no leader or rejected the request; 124 --timeout
-expired; 126 the command is not executable; 127 it was not found. With 75, 77, 126 and 127 the
-command was not run.
+deregistered, or the endpoints lead to a wrong cluster; 77 the cluster is unreachable, has no leader
+or rejected the request; 124 --timeout expired; 126 the command is not executable; 127 it was not
+found. With 75, 77, 126 and 127 the command was not run.
 
 Examples:
   tenure register web --port 8080 --kill-mode mixed -- ./server --listen 8080
@@ -96,9 +96,10 @@ pub struct Register {
     /// Start CMD without waiting for the cluster, and retry the registration until it succeeds
     #[arg(long)]
     no_wait: bool,
-    /// Delay between deregistering and signalling CMD, so that cached DNS records expire
-    #[arg(long, value_name = "DURATION", default_value = "8s", value_parser = duration::parse, requires = "command")]
-    shutdown_delay: Duration,
+    /// Delay between deregistering and signalling CMD, in which callers notice [default: as the cluster
+    /// says: 2s, or longer while DNS or a projection can cache the address]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse, requires = "command")]
+    shutdown_delay: Option<Duration>,
     #[command(flatten)]
     stop: StopOptions,
     #[command(flatten)]
@@ -216,7 +217,7 @@ impl Register {
     /// instances out of rotation first.
     async fn run_command(
         self,
-        keeping: impl Future<Output = &'static str>,
+        keeping: impl Future<Output = String>,
         instances: &Instances,
         first: Name,
     ) -> Result<u8, Failure> {
@@ -229,21 +230,23 @@ impl Register {
         let (keeping, keeper) = abortable(keeping);
         let loss = async {
             let Ok(reason) = keeping.await else { return std::future::pending().await };
-            Lost { reason: reason.to_owned(), grace: REPLACED_GRACE }
+            Lost { reason, grace: REPLACED_GRACE }
         };
 
         // Deregister instead of draining: unlike a drain, that cannot hit a successor with this ID.
         let leave = async {
             keeper.abort();
-            match tokio::time::timeout(WITHDRAW_TIMEOUT, instances.withdraw(|_| true)).await {
-                Ok(Ok(())) => warn(&format!(
-                    "deregistered; stopping the command in {}s",
-                    self.shutdown_delay.as_secs_f64()
-                )),
+            let needed_delay = instances.shutdown_delay();
+            let withdrawal = tokio::time::timeout(WITHDRAW_TIMEOUT, instances.withdraw(|_| true)).await;
+            let delay = self.shutdown_delay.unwrap_or_else(needed_delay);
+            match withdrawal {
+                Ok(Ok(())) => {
+                    warn(&format!("deregistered; stopping the command in {}s", delay.as_secs_f64()))
+                }
                 Ok(Err(error)) => warn(&format!("cannot deregister before stopping the command: {error}")),
                 Err(_) => warn("cannot deregister before stopping the command: no response"),
             }
-            tokio::time::sleep(self.shutdown_delay).await;
+            tokio::time::sleep(delay).await;
         };
 
         let mut running = Running::start(job).await?;

@@ -47,8 +47,7 @@ func run(service string) error {
 	grace, cancel := context.WithTimeout(context.Background(), 25*time.Second)
 	defer cancel()
 
-	err = me.Deregister(grace)
-	time.Sleep(2 * time.Second)
+	err = me.Leave(grace)
 	err = errors.Join(err, server.Shutdown(grace))
 	return errors.Join(err, db.Shutdown(grace))
 }

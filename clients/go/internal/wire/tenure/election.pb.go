@@ -4443,7 +4443,7 @@ func (x *ElectionPolicy_Replicas) GetIds() []string {
 // Where the leader or some candidates run.
 type ListElectionsResponse_Placement struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The label `host` and the host in the value, as far as they exist, in the form of HostDrain.
+	// The label `host`, and the hosts in the value and the label `address`, in the form of HostDrain.
 	Hosts         []string `protobuf:"bytes,1,rep,name=hosts,proto3" json:"hosts,omitempty"`
 	Leads         bool     `protobuf:"varint,2,opt,name=leads,proto3" json:"leads,omitempty"`
 	Ineligible    bool     `protobuf:"varint,3,opt,name=ineligible,proto3" json:"ineligible,omitempty"`

@@ -66,8 +66,10 @@ type ProbeResponse struct {
 	Ready bool `protobuf:"varint,2,opt,name=ready,proto3" json:"ready,omitempty"`
 	// Round trip between this member and the leader, in microseconds; 0 on the leader.
 	LeaderRoundTripUs uint32 `protobuf:"varint,3,opt,name=leader_round_trip_us,json=leaderRoundTripUs,proto3" json:"leader_round_trip_us,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// IDs of the clusters that a recovery has replaced by this one. A client must not move to them.
+	Replaces      []uint64 `protobuf:"varint,4,rep,packed,name=replaces,proto3" json:"replaces,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ProbeResponse) Reset() {
@@ -114,15 +116,23 @@ func (x *ProbeResponse) GetLeaderRoundTripUs() uint32 {
 	return 0
 }
 
+func (x *ProbeResponse) GetReplaces() []uint64 {
+	if x != nil {
+		return x.Replaces
+	}
+	return nil
+}
+
 var File_tenure_v1_member_proto protoreflect.FileDescriptor
 
 const file_tenure_v1_member_proto_rawDesc = "" +
 	"\n" +
 	"\x16tenure/v1/member.proto\x12\x17tenure.client.tenure.v1\"\x0e\n" +
-	"\fProbeRequest\"\\\n" +
+	"\fProbeRequest\"x\n" +
 	"\rProbeResponse\x12\x14\n" +
 	"\x05ready\x18\x02 \x01(\bR\x05ready\x12/\n" +
-	"\x14leader_round_trip_us\x18\x03 \x01(\rR\x11leaderRoundTripUsJ\x04\b\x01\x10\x02b\x06proto3"
+	"\x14leader_round_trip_us\x18\x03 \x01(\rR\x11leaderRoundTripUs\x12\x1a\n" +
+	"\breplaces\x18\x04 \x03(\x04R\breplacesJ\x04\b\x01\x10\x02b\x06proto3"
 
 var (
 	file_tenure_v1_member_proto_rawDescOnce sync.Once

@@ -1043,9 +1043,12 @@ type RegisterResponse struct {
 	Outcome  RegisterResponse_Outcome `protobuf:"varint,2,opt,name=outcome,proto3,enum=tenure.client.tenure.v1.RegisterResponse_Outcome" json:"outcome,omitempty"`
 	Instance *Instance                `protobuf:"bytes,3,opt,name=instance,proto3" json:"instance,omitempty"`
 	// REGISTERED: the TTL of the instance's lease in seconds; 0 with a session.
-	TtlS          int64 `protobuf:"varint,4,opt,name=ttl_s,json=ttlS,proto3" json:"ttl_s,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	TtlS int64 `protobuf:"varint,4,opt,name=ttl_s,json=ttlS,proto3" json:"ttl_s,omitempty"`
+	// Time in seconds for which the instance must keep its port open after its deregistration: 2, or
+	// more while DNS or a projection can cache its address. A client that receives 0 assumes 8.
+	ShutdownDelayS int64 `protobuf:"varint,5,opt,name=shutdown_delay_s,json=shutdownDelayS,proto3" json:"shutdown_delay_s,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *RegisterResponse) Reset() {
@@ -1102,6 +1105,13 @@ func (x *RegisterResponse) GetInstance() *Instance {
 func (x *RegisterResponse) GetTtlS() int64 {
 	if x != nil {
 		return x.TtlS
+	}
+	return 0
+}
+
+func (x *RegisterResponse) GetShutdownDelayS() int64 {
+	if x != nil {
+		return x.ShutdownDelayS
 	}
 	return 0
 }
@@ -1437,11 +1447,13 @@ func (x *DeregisterRequest) GetFinished() bool {
 }
 
 type DeregisterResponse struct {
-	state         protoimpl.MessageState     `protogen:"open.v1"`
-	Header        *etcd.ResponseHeader       `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
-	Outcome       DeregisterResponse_Outcome `protobuf:"varint,2,opt,name=outcome,proto3,enum=tenure.client.tenure.v1.DeregisterResponse_Outcome" json:"outcome,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state   protoimpl.MessageState     `protogen:"open.v1"`
+	Header  *etcd.ResponseHeader       `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
+	Outcome DeregisterResponse_Outcome `protobuf:"varint,2,opt,name=outcome,proto3,enum=tenure.client.tenure.v1.DeregisterResponse_Outcome" json:"outcome,omitempty"`
+	// The current value of `RegisterResponse.shutdown_delay_s`.
+	ShutdownDelayS int64 `protobuf:"varint,3,opt,name=shutdown_delay_s,json=shutdownDelayS,proto3" json:"shutdown_delay_s,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *DeregisterResponse) Reset() {
@@ -1486,6 +1498,13 @@ func (x *DeregisterResponse) GetOutcome() DeregisterResponse_Outcome {
 		return x.Outcome
 	}
 	return DeregisterResponse_UNSPECIFIED
+}
+
+func (x *DeregisterResponse) GetShutdownDelayS() int64 {
+	if x != nil {
+		return x.ShutdownDelayS
+	}
+	return 0
 }
 
 type SetInstanceRequest struct {
@@ -4761,12 +4780,13 @@ const file_tenure_v1_registry_proto_rawDesc = "" +
 	"\fregistration\x18\x01 \x01(\v2%.tenure.client.tenure.v1.RegistrationR\fregistration\x127\n" +
 	"\x06health\x18\x02 \x01(\x0e2\x1f.tenure.client.tenure.v1.HealthR\x06health\x12\x12\n" +
 	"\x04note\x18\x03 \x01(\tR\x04note\x12\x1a\n" +
-	"\btakeover\x18\x04 \x01(\bR\btakeover\"\xdd\x02\n" +
+	"\btakeover\x18\x04 \x01(\bR\btakeover\"\x87\x03\n" +
 	"\x10RegisterResponse\x12B\n" +
 	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\x12K\n" +
 	"\aoutcome\x18\x02 \x01(\x0e21.tenure.client.tenure.v1.RegisterResponse.OutcomeR\aoutcome\x12=\n" +
 	"\binstance\x18\x03 \x01(\v2!.tenure.client.tenure.v1.InstanceR\binstance\x12\x13\n" +
-	"\x05ttl_s\x18\x04 \x01(\x03R\x04ttlS\"d\n" +
+	"\x05ttl_s\x18\x04 \x01(\x03R\x04ttlS\x12(\n" +
+	"\x10shutdown_delay_s\x18\x05 \x01(\x03R\x0eshutdownDelayS\"d\n" +
 	"\aOutcome\x12\x0f\n" +
 	"\vUNSPECIFIED\x10\x00\x12\x0e\n" +
 	"\n" +
@@ -4804,10 +4824,11 @@ const file_tenure_v1_registry_proto_rawDesc = "" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12 \n" +
 	"\vincarnation\x18\x03 \x01(\x03R\vincarnation\x12\x18\n" +
 	"\afailure\x18\x04 \x01(\tR\afailure\x12\x1a\n" +
-	"\bfinished\x18\x05 \x01(\bR\bfinished\"\xe5\x01\n" +
+	"\bfinished\x18\x05 \x01(\bR\bfinished\"\x8f\x02\n" +
 	"\x12DeregisterResponse\x12B\n" +
 	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\x12M\n" +
-	"\aoutcome\x18\x02 \x01(\x0e23.tenure.client.tenure.v1.DeregisterResponse.OutcomeR\aoutcome\"<\n" +
+	"\aoutcome\x18\x02 \x01(\x0e23.tenure.client.tenure.v1.DeregisterResponse.OutcomeR\aoutcome\x12(\n" +
+	"\x10shutdown_delay_s\x18\x03 \x01(\x03R\x0eshutdownDelayS\"<\n" +
 	"\aOutcome\x12\x0f\n" +
 	"\vUNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fDEREGISTERED\x10\x01\x12\x0e\n" +

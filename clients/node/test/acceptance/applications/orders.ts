@@ -69,8 +69,7 @@ const stop = async () => {
 
   // 1. Leave while the port is open, and serve until callers have noticed.
   leaving.abort();
-  await instance?.deregister();
-  await sleep(2000);
+  await instance?.leave();
 
   await app.close(); // 2. Finish the requests, and the running jobs of queues.
   await db.shutdown({ graceMs: 20_000 }); // 3. Only now are locks refused.

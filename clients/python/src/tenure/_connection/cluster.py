@@ -12,6 +12,7 @@ from .._callbacks import log
 from .._latch import Interrupted, Latch, ignore_error, unless, wait_any
 from ..errors import Closed, ClusterChanged, OutcomeUnknown, Refused, Stale, Unavailable, Untrusted
 from .backoff import Backoff
+from .following import Follower
 from .http import Broken, Connection, NotConnected, Rejected, Silent
 from .members import Members
 from .options import ATTEMPT_TIMEOUT, Address, Options
@@ -91,7 +92,8 @@ class Cluster:
         self._members = Members(options, self.spawn, lambda: on_contact(False))
         self.silence = SilenceDetector(self._members, pin, self.spawn)
         self._surveyor = Surveyor(self._members, pin, self.spawn)
-        self.split = SplitDetector(self._members, pin, self.spawn, self.call)
+        self._follower = Follower(self._members, pin, self.spawn)
+        self.split = SplitDetector(self._members, pin, self._follower, self.spawn, self.call)
         self._slots = Slots(_CALLS_MAX)
         self._release_slots = Slots(_CALLS_MAX)
         self._logins: dict[tuple[Pool, Timeline], asyncio.Task[None]] = {}
@@ -434,6 +436,8 @@ class Cluster:
         """Raise `ClusterChanged` if `timeline` has ended, or if all members were skipped as `foreign`."""
         if timeline is not None and timeline.ended.reason:
             raise ClusterChanged(timeline.ended.reason) from None
+        if foreign and self.pin.timeline.stranded:
+            raise ClusterChanged(self.pin.timeline.stranded) from None
         if self._have_all_failed(foreign):
             raise ClusterChanged(str(next(iter(foreign.values())))) from None
 
@@ -443,11 +447,8 @@ class Cluster:
     def _decode(self, timeline: Timeline, status: int, headers: Mapping[str, str], body: bytes) -> Message:
         """Return a response, or one message of a stream, only if it belongs to `timeline`."""
         message = decode(status, headers, body)
-
-        # etcd ignores the ID in a request, so it has executed it.
-        self.pin.observe(cluster_id_of(message), revision_of(message), True)
-        if timeline.ended.reason:
-            raise Fault(timeline.ended.reason, True)
+        self.pin.observe(timeline, cluster_id_of(message), revision_of(message))
+        self._follower.inquire(timeline)
         return message
 
     @contextlib.contextmanager
@@ -478,7 +479,12 @@ class Cluster:
         except (NotConnected, Broken, Fault) as error:
             fault = error if isinstance(error, Fault) else Fault(str(error), isinstance(error, Broken))
             if isinstance(fault, Mismatch):
-                fault = self.split.on_refusal(member, fault)
+                member.is_suspect = True
+                if fault.may_be_done:
+                    timeline.ignorers[member] = fault
+                self._follower.consider(timeline, fault)
+                if not timeline.ended.reason:
+                    fault = self.pin.rejection(fault.cluster_id, may_be_done=fault.may_be_done)
 
             if timeline.ended.reason:
                 # Behind a proxy, streams may still lead to the previous cluster.

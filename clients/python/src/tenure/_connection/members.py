@@ -18,7 +18,7 @@ class Members:
 
     def __init__(self, options: Options, spawn: Spawn, on_outage: Callable[[], None]) -> None:
         self._on_outage = on_outage
-        self._is_closed = False
+        self.is_closed = False
         self._options = options
         #: A pool outlives its address, as it may still have connections.
         self._pools: dict[Host, list[Pool]] = {Host(address, spawn): [] for address in options.addresses}
@@ -40,11 +40,14 @@ class Members:
 
     def count_servers(self) -> int:
         """Return the number of addresses. Of a name with both IP versions, only one version counts."""
-        count = 0
-        for host in self._pools:
-            ipv6 = sum(":" in ip for ip in host.ips)
-            count += max(ipv6, len(host.ips) - ipv6, 1)
-        return count
+        return sum(map(_count_servers, self._pools))
+
+    def is_covered_by(self, members: Container[Pool]) -> bool:
+        """Return whether `members` has all addresses of each endpoint, in one IP version at least."""
+        return all(
+            sum(pool in members for pool in pools) >= _count_servers(host)
+            for host, pools in self._pools.items()
+        )
 
     @property
     def may_be_several(self) -> bool:
@@ -54,7 +57,7 @@ class Members:
     @property
     def has_choice(self) -> bool:
         """Whether to send probes. After closing, nothing would end their tasks."""
-        return self.may_be_several and not self._is_closed
+        return self.may_be_several and not self.is_closed
 
     def resolve_ahead(self) -> None:
         """Look up the names of the other members, as DNS may be down when a failover needs them."""
@@ -107,7 +110,12 @@ class Members:
 
     def close(self) -> None:
         """Close all connections, which fails the requests on them."""
-        self._is_closed = True
+        self.is_closed = True
         for pools in self._pools.values():
             for pool in pools:
                 pool.close()
+
+
+def _count_servers(host: Host) -> int:
+    ipv6 = sum(":" in ip for ip in host.ips)
+    return max(ipv6, len(host.ips) - ipv6, 1)

@@ -1,4 +1,4 @@
-"""Probes: calls that a member answers from memory. They affect no login, pin or connection state."""
+"""Probes: calls that a member answers from memory. They affect no login or connection state."""
 
 import contextlib
 import math
@@ -33,6 +33,16 @@ class Probed(NamedTuple):
     #: The response of a member of another cluster.
     refusal: Mismatch | None = None
 
+    @property
+    def is_ready(self) -> bool:
+        """Whether the member serves."""
+        return self.cost < math.inf
+
+    @property
+    def lacks_method(self) -> bool:
+        """Whether the member is of etcd."""
+        return self.is_usable and not self.is_ready and not self.is_unready
+
 
 async def probe(member: Pool, timeline: Timeline) -> Probed:
     """Probe a member once, and keep the connection for the calls that may follow."""
@@ -54,6 +64,7 @@ async def probe(member: Pool, timeline: Timeline) -> Probed:
     try:
         response = decode(status, connection.headers, body, has_header=False)
         cost = _clock.now() - sent + int(response.get("leader_round_trip_us", 0)) / 1e6
+        timeline.replaced.update(map(int, response.get("replaces", [])))
     except Mismatch as refusal:
         member.is_suspect = True
         return Probed(True, refusal=refusal)

@@ -40,13 +40,12 @@ class Fault(Exception):
 
 
 class Mismatch(Fault):
-    """A member has refused a request that named another cluster ID than its own."""
+    """A member has another cluster ID than a request named. etcd executes that request nevertheless."""
 
-    def __init__(self, text: str, metadata: Message) -> None:
-        super().__init__(text, False)
+    def __init__(self, text: str, metadata: Message, may_be_done: bool = False) -> None:
+        super().__init__(text, may_be_done)
         self.cluster_id = int(metadata.get("cluster_id", "0"), 16)
-        self.revision = int(metadata.get("revision", 0))
-        #: The member's cluster was recovered from the one that the request named.
+        #: The member's cluster replaces the one that the request named.
         self.is_successor = "successor" in metadata
 
 

@@ -1,4 +1,4 @@
-"""Tells a recovery from endpoints that lead to a second cluster, which can grant the same locks.
+"""Finds endpoints that lead to a second cluster, which can grant the same locks.
 
 "Cluster IDs" in docs/internals/holder-protocol.md has the rule.
 """
@@ -12,12 +12,13 @@ from typing import Any
 from .. import _clock
 from .._latch import Interrupted, Latch, unless
 from ..errors import Error, Refused
+from .following import Follower
 from .host import Spawn
 from .members import Members
 from .options import Address
 from .pool import Pool
 from .probes import Probed, probe
-from .responses import Fault, Message, Mismatch
+from .responses import Message
 from .timeline import Pin, Timeline
 
 TWO_CLUSTERS = "TWO_CLUSTERS"
@@ -34,15 +35,14 @@ Call = Callable[[str, Message], Coroutine[Any, Any, Message]]
 
 
 class SplitDetector:
-    """Keeps a client with its cluster while that serves, and refuses grants while another one serves too."""
+    """Refuses grants while another cluster serves beside the pinned one."""
 
-    def __init__(self, members: Members, pin: Pin, spawn: Spawn, call: Call) -> None:
+    def __init__(self, members: Members, pin: Pin, follower: Follower, spawn: Spawn, call: Call) -> None:
         self._members = members
         self._pin = pin
+        self._follower = follower
         self._spawn = spawn
         self._call = call
-        #: The latest decision about each other cluster, by its ID.
-        self._decisions: dict[int, asyncio.Task[None]] = {}
         #: The latest round of probes, its timeline, and the earliest time for the next.
         self._probes: dict[Pool, asyncio.Task[None]] = {}
         self._compared: Timeline | None = None
@@ -75,29 +75,13 @@ class SplitDetector:
             if refusal is not None:
                 raise refusal
 
-    def on_refusal(self, member: Pool, refusal: Mismatch) -> Fault:
-        """Return the fault of an attempt at another cluster. Calls try other members during the decision."""
-        member.is_suspect = True
-        is_settled = refusal.cluster_id in (0, self._pin.timeline.cluster_id, *self._pin.unrelated)
-        try:
-            if is_settled or not self._others(member):
-                self._pin.observe(refusal.cluster_id, refusal.revision, False)
-            else:
-                decision = self._decisions.get(refusal.cluster_id)
-                if decision is None or decision.done():
-                    self._decisions[refusal.cluster_id] = self._spawn(self._decide(member, refusal))
-                self._pin.check(refusal.cluster_id, refusal.revision, False)
-        except Fault as foreign:
-            return foreign
-        return refusal
-
     async def _compare(self, timeline: Timeline, other: Pool) -> None:
         refusal = (await probe(other, timeline)).refusal
         if other is not self._members.current:
             other.close_idle()
 
         if refusal is not None:
-            self._spawn(self._note_if_bystander(timeline, other, refusal))
+            self._follower.consider(timeline, refusal)
 
     async def _await_strangers(self) -> None:
         """Wait briefly for the probes, unless their addresses may all be members."""
@@ -134,32 +118,19 @@ class SplitDetector:
         """Return the error if a suspect is ready in another cluster while the pinned one serves."""
         timeline = self._pin.timeline
         other = (await probe(suspect, timeline)).refusal
-        is_ready = other is not None and (await probe(suspect, Timeline(other.cluster_id))).cost < math.inf
+        is_ready = other is not None and (await probe(suspect, Timeline(other.cluster_id))).is_ready
         own = await self._find_ready(timeline, suspect) if is_ready else None
         if other is None or own is None:
             suspect.is_suspect = False
             return None
 
+        timeline.bystanders.add(other.cluster_id)
         text = (
             f"the endpoints lead to two clusters, which can grant the same lock: {own.label} is in cluster"
             f" {timeline.cluster_id:x}, and {suspect.label} is in cluster {other.cluster_id:x};"
             " stop one of them, or remove it from the endpoints"
         )
         return Refused(text, _FAILED_PRECONDITION, TWO_CLUSTERS)
-
-    async def _decide(self, member: Pool, refusal: Mismatch) -> None:
-        """Follow the cluster of `member`, unless the pinned one serves."""
-        timeline = self._pin.timeline
-        if not await self._note_if_bystander(timeline, member, refusal) and not timeline.ended.reason:
-            with contextlib.suppress(Fault):
-                self._pin.observe(refusal.cluster_id, refusal.revision, False)
-
-    async def _note_if_bystander(self, timeline: Timeline, member: Pool, refusal: Mismatch) -> bool:
-        """Return whether the cluster of `timeline` serves beside that of `member`, and record that."""
-        is_serving = await self._find_ready(timeline, member) is not None
-        if is_serving:
-            self._pin.note_bystander(timeline, refusal)
-        return is_serving
 
     async def _find_ready(self, timeline: Timeline, refuser: Pool) -> Pool | None:
         """Return a ready member of the cluster of `timeline`. Wait for the end of an election."""
@@ -174,7 +145,7 @@ class SplitDetector:
             probes = [self._spawn(probe_one(other)) for other in self._others(refuser)]
             for response in asyncio.as_completed(probes):
                 member, probed = await response
-                if probed.cost < math.inf:
+                if probed.is_ready:
                     return member
                 is_unready |= probed.is_unready
 

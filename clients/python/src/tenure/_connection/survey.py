@@ -94,7 +94,7 @@ class Surveyor:
             probed = await probe(member, timeline)
             # The others are measured only if the current member is ready.
             if probed.refusal is not None and member is not self._members.current:
-                self._pin.note_bystander(timeline, probed.refusal)
+                timeline.bystanders.add(probed.refusal.cluster_id)
             if probed.is_unready:
                 self._repeat_within(
                     _UNREADY_INTERVAL if member is self._members.current else _INCOMPLETE_INTERVAL

@@ -1,12 +1,15 @@
-"""Ties a client to one cluster ID, and decides what a response with another one means.
+"""Ties a client to one cluster ID. Sessions, watches and logins belong to the ID that they began with."""
 
-Every recovery draws a new cluster ID. Sessions, watches and logins belong to the ID that they began with.
-"""
+import math
 
+from .. import _clock
 from .._callbacks import log
 from .._latch import Latch
 from .._warnings import warn
 from .responses import Fault, Mismatch
+
+#: Stands in for the TTL of former holders, if this client has opened no session.
+_TTL_DEFAULT = 15.0
 
 
 class Timeline:
@@ -17,10 +20,33 @@ class Timeline:
         self.cluster_id = cluster_id
         #: The highest revision seen.
         self.revision = 0
+        self.responses = 0
         #: The auth token, or `None` until authenticated.
         self.token: str | None = None
-        #: The client has moved to another cluster ID, and never returns.
+        #: The longest TTL of a session, or 0.
+        self.ttl = 0.0
+        #: The clusters that this one or an earlier one has replaced, and those that have served beside them.
+        self.replaced: set[int] = set()
+        self.bystanders: set[int] = set()
+        #: The other clusters that have executed a request since this one's last response, by their member.
+        self.ignorers: dict[object, Mismatch] = {}
+        #: Why no endpoint has been of use for a minute.
+        self.stranded = ""
+        #: Until this time, instances may not have followed from an unrelated cluster yet.
+        self.refilled_at = -math.inf
+        #: The client has moved to another cluster ID.
         self.ended = Latch()
+
+    @property
+    def stop_time(self) -> float:
+        """Seconds within which the holders of this cluster stop without it."""
+        return self.ttl or _TTL_DEFAULT
+
+    def objection(self, cluster_id: int, is_successor: bool = False) -> str:
+        """Return why the client must never move to another cluster, as a relative clause."""
+        if cluster_id in self.replaced:
+            return "which was replaced"
+        return "which has served beside it" if cluster_id in self.bystanders and not is_successor else ""
 
 
 class Pin:
@@ -28,55 +54,65 @@ class Pin:
 
     def __init__(self) -> None:
         self.timeline = Timeline(0)
-        self._known: dict[int, Timeline] = {}
-        #: The clusters that have run beside the pinned one without being recovered from it.
-        self.unrelated: set[int] = set()
         self.has_logged_in = False
+        self._successors: dict[Timeline, Timeline] = {}
+        #: The clusters of which a warning has told.
+        self._rejected: set[int] = set()
 
     @property
     def has_contact(self) -> bool:
         """Whether a member has ever responded."""
         return bool(self.timeline.cluster_id)
 
-    def observe(self, cluster_id: int, revision: int, may_be_done: bool) -> None:
-        """Record a response. Follow another cluster, unless `check` raises `Fault` for it."""
+    def observe(self, timeline: Timeline, cluster_id: int, revision: int) -> None:
+        """Record the response to a request of `timeline`. Raise `Fault` if it must be discarded."""
+        if timeline.ended.reason:
+            raise Fault(timeline.ended.reason, True)
         if not cluster_id:
             return
 
-        current = self.timeline
-        if not current.cluster_id:
-            current.cluster_id = cluster_id
-            self._known[cluster_id] = current
-        if cluster_id == current.cluster_id:
-            current.revision = max(current.revision, revision)
+        timeline.cluster_id = timeline.cluster_id or cluster_id
+        if cluster_id != timeline.cluster_id:
+            raise Mismatch(
+                "another cluster has responded", {"cluster_id": f"{cluster_id:x}"}, may_be_done=True
+            )
+        timeline.revision = max(timeline.revision, revision)
+        timeline.responses += 1
+        timeline.stranded = ""
+        timeline.ignorers.clear()
+
+    def follow(self, timeline: Timeline, cluster_id: int, is_successor: bool) -> None:
+        """Move from `timeline` to another cluster, unless the client must not."""
+        if timeline.ended.reason or timeline.objection(cluster_id, is_successor):
             return
 
-        self.check(cluster_id, revision, may_be_done)
+        following = Timeline(cluster_id)
+        following.replaced = timeline.replaced | ({timeline.cluster_id} if is_successor else set())
+        following.bystanders = timeline.bystanders
+        if not is_successor:
+            following.refilled_at = _clock.now() + timeline.stop_time
+        # Of two threads that notice the change together, only one may move.
+        if self._successors.setdefault(timeline, following) is not following:
+            return
 
-        # Two threads that notice the change together must agree on the successor.
-        successor = self._known.setdefault(cluster_id, Timeline(cluster_id))
-        successor.revision = max(successor.revision, revision)
-        self.timeline = successor
-        current.ended.set(f"the cluster ID has changed from {current.cluster_id:x} to {cluster_id:x}")
-        log.warning("%s, for example in a restore; all sessions are lost", current.ended.reason)
+        self.timeline = following
+        self._rejected = set()
+        reason = f"the cluster ID has changed from {timeline.cluster_id:x} to {cluster_id:x}"
+        timeline.ended.set(reason)
+        if is_successor:
+            log.warning("%s in a recovery; all sessions are lost", reason)
+        else:
+            warn(f"{reason} without a recovery; all sessions are lost")
 
-    def check(self, cluster_id: int, revision: int, may_be_done: bool) -> None:
-        """Raise `Fault` if another cluster is behind, was left, or is unrelated."""
-        current = self.timeline
-        is_new = cluster_id not in self._known
-        other = self._known.setdefault(cluster_id, Timeline(cluster_id))
-        if other.ended.reason or revision < current.revision or cluster_id in self.unrelated:
-            text = (
-                f"the member belongs to cluster {cluster_id:x} at revision {revision}, but this client uses"
-                f" cluster {current.cluster_id:x} at revision {current.revision};"
-                " restart the application if the change is intended, or else check the endpoints or restore"
-                " the data"
-            )
-            if is_new:
-                warn(f"skipping an endpoint: {text}")
-            raise Fault(text, may_be_done, is_foreign=True)
-
-    def note_bystander(self, timeline: Timeline, refusal: Mismatch) -> None:
-        """Record that another cluster has refused a request while that of `timeline` served."""
-        if not refusal.is_successor and not timeline.ended.reason:
-            self.unrelated.add(refusal.cluster_id)
+    def rejection(self, cluster_id: int, *, may_be_done: bool) -> Fault:
+        """Return the fault of an attempt at another cluster."""
+        objection = self.timeline.objection(cluster_id)
+        sequel = "which this client follows once all its endpoints have led there for one TTL"
+        text = (
+            f"expected cluster {self.timeline.cluster_id:x}, but found cluster {cluster_id:x},"
+            f" {f'{objection}; check the endpoints' if objection else sequel}"
+        )
+        if cluster_id not in self._rejected:
+            self._rejected.add(cluster_id)
+            warn(f"skipping an endpoint: {text}")
+        return Fault(text, may_be_done, is_foreign=True)

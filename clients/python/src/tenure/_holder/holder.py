@@ -67,6 +67,8 @@ class HolderSession(Session):
         self.candidacies: dict[tuple[str, str], Acquisition] = {}
         #: Number of calls that wait at the server for a lock.
         self.waiting_calls = 0
+        #: Owner IDs of released locks. With one of these, the server rewrites keys instead of adding some.
+        self.spare_owners: list[str] = []
 
         #: The newest report: its revision, and its entries by acquisition id.
         self.report_revision = 0
@@ -94,6 +96,8 @@ class HolderSession(Session):
             text = "the cluster does not track acquisitions; upgrade all its members"
             raise Refused(text, _FAILED_PRECONDITION, "UNTRACKED")
 
+        timeline = cluster.pin.timeline
+        timeline.ttl = max(timeline.ttl, float(opened["session"]["ttl"]))
         # A repeated request renews the session, so the last attempt counts.
         return HolderSession(cluster, opened, sent[-1], on_change)
 

@@ -65,6 +65,8 @@ class Scope:
         self.cleanups: dict[Callable[[], Coroutine[Any, Any, None]], Scopes] = {}
         #: Running blocks may still use these, so they end last.
         self.leases: dict[Session, Scopes] = {}
+        #: The watches of resolvers by their service, the longest unused first.
+        self.views: dict[str, object] = {}
         self._followers: set[asyncio.Task[None]] = set()
         self._state = state
         self.shutdown = shutdown

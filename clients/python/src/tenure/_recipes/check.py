@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Literal
 
 from .. import _clock
 from .._callbacks import log
@@ -12,6 +12,8 @@ from .._worker import Worker
 
 #: Maximum length of a note about a check's result.
 _NOTE_MAX = 200
+
+type Health = Literal["starting", "passing", "warning", "critical"]
 
 
 class Check:
@@ -30,7 +32,7 @@ class Check:
         self._failures = failures
         self._worker = Worker()
 
-    async def run(self, report: Callable[[str, str], None]) -> None:
+    async def run(self, report: Callable[[Health, str], None]) -> None:
         """Check for ever, and call `report` whenever the health or the reason for a failure changes."""
         reported, failed = ("", ""), 0
         try:
@@ -38,7 +40,7 @@ class Check:
                 began = _clock.now()
                 note, detail = await self._ask()
                 failed = failed + 1 if note else 0
-                health = "critical" if note else "passing"
+                health: Health = "critical" if note else "passing"
                 if (health, note) != reported and (not failed or failed >= self._failures):
                     reported = health, note
                     report(health, note[:_NOTE_MAX])

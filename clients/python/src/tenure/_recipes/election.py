@@ -8,7 +8,7 @@ import secrets
 import socket
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Unpack
 
 from .. import _clock, _failures
 from .._callbacks import log
@@ -37,6 +37,7 @@ from ..errors import (
 from .feed import Feed
 from .held import Held, Holding, enclosing
 from .observer import Event, Leader, leader_of, observe
+from .options import CandidateOptions
 from .rank import FinalRankFunction, LiveRank, RankFunction, fields_of, interval_of
 
 #: Seconds below which a term counts as having ended at once.
@@ -140,18 +141,25 @@ class Election:
         live_rank = LiveRank(self.name, rank, final_rank) if callable(rank) else None
         return Candidacy(self, candidate, wait, live_rank)
 
-    async def run(self, lead: Callable[[Term], Awaitable[object]], value: str = "", **candidate: Any) -> None:
+    async def run(
+        self,
+        lead: Callable[[Term], Awaitable[object]],
+        value: str = "",
+        *,
+        retry_failed: bool = False,
+        **candidate: Unpack[CandidateOptions],
+    ) -> None:
         """Call `lead` for each term, until `stop` or the client's end. Returning from it resigns.
 
         The other arguments are those of `Election.lead`. The candidate stands again after a lost term, an
         outage, a full quota or queue, or a second cluster among the endpoints. Without `wait`, it also
         outlasts a missing permission, and a refused login if an earlier one has succeeded. An exception of
         `lead` is only logged if it follows a loss or a request to stop or hand over. Others fail the term
-        and, except for a loss or an outage, are raised.
+        and, except for a loss or an outage, are raised. With `retry_failed`, they are logged instead.
         The pause is 1 to 5 s after a refusal or a failed term, and up to 1 s after a term below a second.
         """
         candidacy = self.lead(value, **candidate)
-        retry = Retry(candidacy)
+        retry = Retry(candidacy, retry_failed)
         while retry.begin():
             try:
                 async with candidacy as term:
@@ -165,7 +173,7 @@ class Election:
     def stop(self) -> None:
         """End all candidacies of this object for good: `run` returns, and `lead` raises `Lost`.
 
-        A term is marked as lost, and resigned when its block has ended. Safe to call from any thread.
+        A leader is asked to stop, and resigns when its block has ended. Safe to call from any thread.
         """
         self._stopped.set("the election was stopped")
 
@@ -180,9 +188,10 @@ class Election:
 class Retry:
     """Decides whether a `run` loop continues."""
 
-    def __init__(self, candidacy: Candidacy) -> None:
+    def __init__(self, candidacy: Candidacy, retry_failed: bool) -> None:
         candidacy._mark_used()
         candidacy._stands_again = True
+        self._retry_failed = retry_failed
         election = candidacy._election
         self._name = election.name
         shutdown = election._scopes.shutdown
@@ -233,9 +242,16 @@ class Retry:
 
         # Nobody may await the loop's task, so its end is logged too.
         was_stopped = not self._is_standing and self._term is not None and self._term.was_stopped
-        event = "the work has stopped" if was_stopped else "no longer campaigning"
+        is_retried = self._retry_failed and not self._is_standing
+        event = (
+            "the work has stopped"
+            if was_stopped
+            else "the work has failed"
+            if is_retried
+            else "no longer campaigning"
+        )
         warn(f"{event} in election {self._name}: {type(error).__name__}: {error}")
-        return was_stopped
+        return was_stopped or is_retried
 
     async def pause(self) -> None:
         """Wait before the next candidacy, also after a brief term: each costs the cluster several writes."""
@@ -255,6 +271,8 @@ class Retry:
         return 0
 
     def _is_temporary(self, error: Exception) -> bool:
+        if self._is_standing and self._pin.timeline.stranded and not self.is_over:
+            return False
         has_time = _clock.now() < self._give_up
         if self._is_standing and self._wait > 0 and not has_time and not self.is_over:
             return False
@@ -393,13 +411,16 @@ class _Campaign(Acquisition):
         #: Set once the server has confirmed the candidacy.
         self._entered = Latch()
 
-        unsubscribe = election._stopped.on_set(self.loss.set)
+        unsubscribe = election._stopped.on_set(self._on_stop)
         self.stopped.on_set(lambda _: unsubscribe())
 
         #: The leader was asked to stop or to hand over, which the server must learn.
         self._stopping = Latch()
         self._stopping.on_set(lambda _: schedule(self.cluster.loop, self._start_report))
         self.stop_request.on_set(self._stopping.set)
+
+    def _on_stop(self, reason: str) -> None:
+        (self.loss if self.acquirer is None else self.stop_request).set(reason)
 
     def _on_request(self, detail: str) -> None:
         request = self._stopping if self._listeners else self.stop_request

@@ -77,6 +77,11 @@ class Lock(Holding[Locked]):
         if not all(isinstance(name, str) for name in self.names):
             raise TypeError(f"lock names must be str, got {names!r}")
 
+        if shared and (permits or of):
+            raise ValueError(
+                "shared cannot be combined with permits or of; a semaphore's holders share it anyway"
+            )
+
         permits = permits or (1 if of else 0)
         mode = "LOCK_MODE_PERMITS" if permits else "LOCK_MODE_SHARED" if shared else "LOCK_MODE_EXCLUSIVE"
         self._specs = [
@@ -212,7 +217,7 @@ class _LockAcquisition(Acquisition):
     def __init__(self, lock: Lock, session: HolderSession, around: Iterable[Acquisition]) -> None:
         super().__init__(lock._scopes, session, f"lock {', '.join(lock.names)}")
         self._lock: Lock = lock
-        self._owner: str = os.urandom(8).hex()
+        self._owner: str = session.spare_owners.pop() if session.spare_owners else os.urandom(8).hex()
         self._identity = {"session_id": session.id, "owner_id": self._owner}
         self._outer = around
 
@@ -277,7 +282,9 @@ class _LockAcquisition(Acquisition):
         outer_owners = {
             outer._owner
             for outer in self._outer
-            if isinstance(outer, _LockAcquisition) and not names.isdisjoint(outer._lock.names)
+            if isinstance(outer, _LockAcquisition)
+            and not outer.stopped.reason
+            and not names.isdisjoint(outer._lock.names)
         }
         if not outer_owners:
             return
@@ -324,4 +331,7 @@ class _LockAcquisition(Acquisition):
             return False
         grant = {"name": self._lock.names[0], "token": self.token, "acquisition_id": self.id}
         response = await self.call("/v1/locks/release", {**self._identity, **grant})
-        return response.get("outcome") == "RELEASED"
+        is_released = response.get("outcome") == "RELEASED"
+        if is_released:
+            self.session.spare_owners.append(self._owner)
+        return is_released

@@ -1,5 +1,6 @@
 """Observes who leads an election."""
 
+import asyncio
 import functools
 from dataclasses import dataclass
 
@@ -9,6 +10,8 @@ from .._connection.cluster import Cluster
 from .._connection.responses import Message
 from ..errors import ClusterChanged
 from .feed import Sink
+
+_RETRY_DELAY = 0.5
 
 
 @dataclass(frozen=True)
@@ -42,8 +45,12 @@ async def observe(name: str, cluster: Cluster, sink: Sink[Event]) -> None:
         try:
             await _observe_until_restore(name, cluster, sink)
         except ClusterChanged:
-            if not timeline.ended.reason:
+            if timeline.stranded:
                 raise
+            if not timeline.ended.reason:
+                # The client may yet follow the other cluster.
+                await asyncio.sleep(_RETRY_DELAY)
+                continue
         log.warning("election %s has lost history; observing from its current state", name)
 
 

@@ -18,11 +18,13 @@ from .._connection.responses import Fault, Message
 from .._holder.scope import Scopes, best_effort
 from .._latch import Latch, schedule, wait_any
 from .._warnings import warn, warn_if_dropped
-from ..errors import Closed, ClusterChanged, Error, OutcomeUnknown, Refused, Unavailable, Untrusted
+from ..errors import Closed, ClusterChanged, Error, Lost, OutcomeUnknown, Refused, Unavailable, Untrusted
 from .advertise import default_host, is_local
-from .check import Check
+from .check import Check, Health
 
 _TTL_DEFAULT = 15.0
+#: Seconds for which a leaving instance keeps its port open, if the server has not told them.
+_SHUTDOWN_DELAY_DEFAULT = 8.0
 #: The server's limit for the deadline of a drain, in seconds.
 _DRAIN_MAX = 86_400
 #: No instance has this revision, so a change that requires it only returns the instance.
@@ -56,6 +58,9 @@ class Registered:
         self._is_pending = False
         #: The reason that was last logged since the instance was registered.
         self._reported = ""
+        self._shutdown_delay = _SHUTDOWN_DELAY_DEFAULT
+        #: Why the registration has ended, unless this process has ended it.
+        self.error: Error | None = None
         self._mark_used = warn_if_dropped(self, f"`register` of service {registration['service']}")
 
     async def register(self) -> Registered:
@@ -74,6 +79,7 @@ class Registered:
             self._process = os.getpid()
             self._beating = self._checking = None
             self._changed = Latch()
+            self.error = None
             incarnation = max(time.time_ns() // 1_000_000, self._registration.get("incarnation", 0) + 1)
             identity = self._id or f"{socket.gethostname()}-{secrets.token_hex(4)}"
             self._registration.update(id=identity, incarnation=incarnation)
@@ -169,7 +175,7 @@ class Registered:
         if self._checking is not None:
             self._checking.cancel()
 
-    def health(self, health: str, note: str = "") -> None:
+    def health(self, health: Health, note: str = "") -> None:
         """Set the health: `starting`, `passing`, `warning` or `critical`. It is sent at once."""
         if health not in ("starting", "passing", "warning", "critical"):
             raise ValueError(f"invalid health {health!r}; choose starting, passing, warning or critical")
@@ -177,7 +183,7 @@ class Registered:
         self._changed.set("due")
 
     def on_replaced(self, callback: Callable[[], object]) -> None:
-        """Call `callback` when another process has taken the ID. This one then sends nothing more."""
+        """Call `callback` when the registration has ended with an `error`, as after a takeover of its ID."""
         self._replaced.append(callback)
 
     async def drain(self, deadline: Duration = 300.0, reason: str = "") -> None:
@@ -235,6 +241,18 @@ class Registered:
         """Remove the instance at once."""
         await self._leave(self._scopes.current().failure)
 
+    async def leave(self) -> None:
+        """Remove the instance, and wait until callers have noticed. Close its port afterwards.
+
+        The cluster says how long that takes. In an outage, log a warning instead.
+        """
+        try:
+            await self.deregister()
+        except Error as error:
+            warn(f"instance {self._registration['id']} is left to expire: {error}")
+        else:
+            await asyncio.sleep(self._shutdown_delay)
+
     async def _leave(self, failure: str) -> None:
         if self._process != os.getpid():
             return
@@ -242,10 +260,13 @@ class Registered:
         # The call would also remove the instance of an earlier process that still has the ID.
         may_be_anothers = self._is_pending and bool(self._id) and not self._takeover
         removal = self._remove(failure)
-        if may_be_anothers:
+        if may_be_anothers or isinstance(self.error, ClusterChanged):
             removal.close()
         else:
-            await removal
+            self._note_shutdown_delay(await removal)
+
+    def _note_shutdown_delay(self, response: Message) -> None:
+        self._shutdown_delay = float(response.get("shutdown_delay_s", 0)) or self._shutdown_delay
 
     def _remove(self, failure: str = "") -> Coroutine[Any, Any, Message]:
         """Stop the heartbeats now, and return the call that removes this incarnation."""
@@ -303,10 +324,11 @@ class Registered:
         }
         response = await self._scopes.call("/v1/registry/register", request)
         self._timeline = self._scopes.pin.timeline
+        self._note_shutdown_delay(response)
         return response
 
-    async def _register_again(self) -> bool:
-        """Register what the registry has lost. Return false if another process has taken the ID."""
+    async def _register_again(self) -> str:
+        """Register what the registry has lost. Return a heartbeat's outcome, or `DEREGISTERED`."""
         self._is_recreated = True
         self._is_drain_due = True
         # A restore can bring back an earlier process with this ID. A later one is never replaced.
@@ -314,7 +336,19 @@ class Registered:
         self._ttl = float(told.get("ttl_s", 0)) or self._ttl
         known = told.get("instance", {}).get("registration", {})
         is_ours = int(known.get("incarnation", 0)) == self._registration["incarnation"]
-        return told.get("outcome") == "REGISTERED" or (told.get("outcome") == "SUPERSEDED" and is_ours)
+        outcome = told.get("outcome")
+        if outcome == "REGISTERED" or (outcome == "SUPERSEDED" and is_ours):
+            return "ALIVE"
+        return "DEREGISTERED" if outcome == "DEREGISTERED" else "SUPERSEDED"
+
+    def _end(self, error: Error) -> None:
+        """Tell the application why the heartbeats end."""
+        self.error = error
+        self._end_checks()
+        name = f"{self._registration['id']} of {self._registration['service']}"
+        warn(f"instance {name} is no longer registered: {error}")
+        for callback in self._replaced:
+            on_loop(callback)
 
     async def _beat(self) -> None:
         backoff, sent = Backoff(), _clock.now()
@@ -344,10 +378,12 @@ class Registered:
                 round_trip = _clock.now() - now
                 result = told["results"][0]
                 if result.get("outcome") == "NOT_REGISTERED" or self._timeline.ended.reason:
-                    result = {"outcome": "ALIVE" if await self._register_again() else "SUPERSEDED"}
+                    result = {"outcome": await self._register_again()}
                 if self._is_drain_due and result.get("outcome") == "ALIVE":
                     await self._force_drain()
             except (Fault, Error) as error:
+                if stranded := self._scopes.pin.timeline.stranded:
+                    return self._end(ClusterChanged(stranded))
                 # The link may be slow rather than dead.
                 round_trip = _clock.now() - now
                 if isinstance(error, Fault) and _clock.now() < sent + self._ttl:
@@ -358,11 +394,9 @@ class Registered:
                 await asyncio.sleep(min(backoff.pause(), self._ttl / 6))
                 continue
             if result.get("outcome") == "SUPERSEDED":
-                self._end_checks()
-                log.warning("another process has registered as instance %s", heartbeat["id"])
-                for callback in self._replaced:
-                    on_loop(callback)
-                return
+                return self._end(Lost("another process has registered with its ID"))
+            if result.get("outcome") == "DEREGISTERED":
+                return self._end(Lost("an operator has deregistered it"))
             self._ttl = float(result.get("ttl_s", 0)) or self._ttl
             backoff, sent = Backoff(), now
             self._reported = ""

@@ -23,6 +23,7 @@ const ERROR_BYTES_MAX: usize = 256;
 
 /// A held lock whose slot is recorded as started. It dereferences to [`Locked`]. Run the job, record
 /// its result, and call [`Started::release`]. Without a result, the run counts as interrupted.
+#[must_use = "the lock is released when this is dropped"]
 pub struct Started {
     locked: Locked,
     run: Run,

@@ -22,6 +22,7 @@ pub(super) struct Confirmation {
     generation: Generation,
     ttl: Duration,
     sent: Moment,
+    pub shutdown_delay_s: i64,
 }
 
 pub(super) async fn register_first(
@@ -43,9 +44,12 @@ pub(super) async fn register_first(
     let (service, id) = desired.identity();
     match response.outcome() {
         // At least one second, so that heartbeats cannot spin.
-        RegisterOutcome::Registered => {
-            Ok(Confirmation { generation, ttl: seconds(response.ttl_s.max(1)), sent })
-        }
+        RegisterOutcome::Registered => Ok(Confirmation {
+            generation,
+            ttl: seconds(response.ttl_s.max(1)),
+            sent,
+            shutdown_delay_s: response.shutdown_delay_s,
+        }),
         RegisterOutcome::AlreadyRegistered => {
             let text = format!(
                 "instance {id} of {service} is already registered by another process; give each \
@@ -73,10 +77,11 @@ pub(super) async fn keep_registered(
     takeover: bool,
 ) {
     let mut backoff = Backoff::default();
-    let Confirmation { generation, ttl, sent } = loop {
+    let Confirmation { generation, ttl, sent, shutdown_delay_s } = loop {
         match first {
             Ok(confirmation) => break confirmation,
             Err(Error::Closed) => return,
+            Err(_) if shared.ends_stranded() => return,
             Err(error) => shared.report(error),
         }
         tokio::time::sleep(backoff.next_delay()).await;
@@ -84,13 +89,14 @@ pub(super) async fn keep_registered(
         first = register_first(&shared.client, &desired, takeover).await;
     };
 
+    shared.set_shutdown_delay(shutdown_delay_s);
     shared.may_be_anothers.store(false, Ordering::Relaxed);
     send_heartbeats(shared, generation, ttl, sent).await;
 }
 
 /// Sends a heartbeat about every third of the TTL. If the server no longer knows the instance, or
 /// the cluster was recovered, registers it again and restores its drain. Returns once the instance
-/// has been replaced by another process or deregistered. `generation` and `sent` are those of the
+/// has been replaced by another process or deregistered, or the client is stranded. `generation` and `sent` are those of the
 /// initial registration.
 async fn send_heartbeats(
     shared: Arc<Shared>,
@@ -125,6 +131,7 @@ async fn send_heartbeats(
         round_trip = Moment::now().since(attempt_start);
         let (route, result) = match attempt {
             Ok((route, response)) => (route, response.results.into_iter().next().unwrap_or_default()),
+            Err(_) if shared.ends_stranded() => return,
             Err(fault) => {
                 let error = fault.into_error("heartbeat");
                 if !error.is_transient() || Moment::now().since(sent) > ttl {
@@ -156,6 +163,7 @@ async fn send_heartbeats(
                 match client.within(route.generation).admin().register(request).await {
                     Ok(response) if is_registered(&response, &desired.registration) => {
                         client.pool().look_for_split();
+                        shared.set_shutdown_delay(response.shutdown_delay_s);
                         generation = route.generation;
                         ttl = renewed_ttl(response.ttl_s, ttl);
                         sent = attempt_start;

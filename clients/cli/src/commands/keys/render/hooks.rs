@@ -5,17 +5,16 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tokio::process::{Child, Command};
 
 use super::target::Target;
+use crate::child::descendants::descendants_of;
 use crate::child::runnable;
 use crate::duration::format_duration;
 use crate::failure::Failure;
-use crate::output::warn;
 
-/// Time after which a command without a timeout is reported as still running.
-const SLOW_COMMAND: Duration = Duration::from_secs(15);
+const TIMEOUT_DEFAULT: Duration = Duration::from_mins(1);
 
 pub struct Hooks {
     /// A shell command.
@@ -50,12 +49,12 @@ impl Hooks {
         self.run(command, &program.to_string_lossy()).await
     }
 
-    /// Runs a command to its end, or kills it with its children after the timeout. Without a
-    /// timeout, only warns about a slow command. Fails unless the command exits successfully.
+    /// Runs a command to its end, or kills it with its children after the timeout. Fails unless
+    /// the command exits successfully.
     async fn run(&self, mut command: Command, name: &str) -> Result<(), Failure> {
         let cannot_run = |error: std::io::Error| Failure::failed(format!("cannot run {name}: {error}"));
 
-        // Without a timeout the command stays in our process group, where Ctrl-C reaches it.
+        // By default the command stays in our process group, where Ctrl-C and the terminal reach it.
         if self.timeout.is_some() {
             command.process_group(0);
         }
@@ -63,29 +62,29 @@ impl Hooks {
         let program = command.as_std().get_program();
         let mut child = spawned.map_err(|error| cannot_run(runnable::explain(program, error)))?;
 
-        let limit = self.timeout.unwrap_or(SLOW_COMMAND);
-        let is_overdue = tokio::time::timeout(limit, child.wait()).await.is_err();
-        if is_overdue {
+        let limit = self.timeout.unwrap_or(TIMEOUT_DEFAULT);
+        if tokio::time::timeout(limit, child.wait()).await.is_err() {
+            self.kill(&child);
             let elapsed = format_duration(limit);
-            if self.timeout.is_some() {
-                kill_group(&child);
-                return Err(Failure::failed(format!("{name} did not finish within {elapsed}")));
-            }
-            warn(&format!(
-                "{name} is still running after {elapsed}, and no file is updated until it ends; set --timeout \
-                 to limit it"
-            ));
+            return Err(Failure::failed(format!(
+                "{name} did not finish within {elapsed}; --timeout sets this limit"
+            )));
         }
 
         let status = child.wait().await.map_err(cannot_run)?;
         if status.success() { Ok(()) } else { Err(Failure::failed(format!("{name} failed: {status}"))) }
     }
-}
 
-/// Kills the process group that `child` leads. Ignores errors, because the group may have ended.
-fn kill_group(child: &Child) {
-    if let Some(group) = child.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
-        let _ = kill_process_group(group, Signal::KILL);
+    /// Kills `child` with its children. Ignores errors, because they may have ended.
+    fn kill(&self, child: &Child) {
+        let Some(pid) = child.id().and_then(|id| Pid::from_raw(id.cast_signed())) else { return };
+        if self.timeout.is_some() {
+            let _ = kill_process_group(pid, Signal::KILL);
+        } else {
+            let descendants = descendants_of(pid);
+            let _ = kill_process(pid, Signal::KILL);
+            descendants.iter().for_each(|process| _ = process.signal(Signal::KILL));
+        }
     }
 }
 

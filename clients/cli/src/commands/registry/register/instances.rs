@@ -3,10 +3,12 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
 
 use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tenure_client::{Client, Error, Instance, Registered};
+use tenure_proto::registry::DEFAULT_SHUTDOWN_DELAY_S;
 use tenure_proto::tenure::v1::Health;
 
 use super::description::{Name, Planned};
@@ -128,6 +130,16 @@ impl Instances {
         selected.for_each(|(_, entry)| entry.registered.finish());
     }
 
+    /// Returns a function that tells the longest shutdown delay of the current instances, also after their
+    /// deregistration has updated it.
+    pub fn shutdown_delay(&self) -> impl Fn() -> Duration + use<> {
+        let current: Vec<_> = self.entries.borrow().values().map(|entry| entry.registered.clone()).collect();
+        move || {
+            let longest = current.iter().map(|registered| registered.shutdown_delay()).max();
+            longest.unwrap_or(Duration::from_secs(DEFAULT_SHUTDOWN_DELAY_S.cast_unsigned()))
+        }
+    }
+
     /// Deregisters the selected instances. Can be repeated after a failure or a cancellation.
     pub async fn withdraw(&self, is_selected: impl Fn(&Name) -> bool) -> Result<(), Error> {
         self.unanswered.borrow_mut().retain(|name, _| !is_selected(name));
@@ -145,10 +157,10 @@ impl Instances {
         join_all(withdrawals).await.into_iter().collect()
     }
 
-    /// Waits until another client has deregistered or taken over one of the current instances, and
+    /// Waits until the registration of one of the current instances has ended, as by a takeover, and
     /// forgets it. Returns its name and the reason, or `None` if there are none. Meanwhile it logs
     /// why heartbeats fail. Cancel-safe.
-    pub async fn next_loss(&self) -> Option<(Name, &'static str)> {
+    pub async fn next_loss(&self) -> Option<(Name, String)> {
         let entries = self.entries.borrow().clone();
         let staying = entries.into_iter().filter(|(_, entry)| entry.state != State::Leaving);
         let losses = staying.map(async |(name, entry)| {
@@ -160,16 +172,16 @@ impl Instances {
                     }
                 }
             }
-            (name, entry.registered.was_removed())
+            let reason = match entry.registered.error() {
+                Some(error) => error.to_string(),
+                None if entry.registered.was_removed() => "the instance was deregistered".to_owned(),
+                None => "another process was registered under this ID".to_owned(),
+            };
+            (name, reason)
         });
-        let (name, was_removed) = losses.collect::<FuturesUnordered<_>>().next().await?;
+        let (name, reason) = losses.collect::<FuturesUnordered<_>>().next().await?;
 
         self.entries.borrow_mut().remove(&name);
-        let reason = if was_removed {
-            "the instance was deregistered"
-        } else {
-            "another process was registered under this ID"
-        };
         Some((name, reason))
     }
 }

@@ -134,7 +134,7 @@ impl<'a> Keeper<'a> {
 
     /// Applies the list and its reloads until other clients have deregistered or taken over every
     /// local instance. Returns the reason.
-    pub async fn run(mut self, mut reloads: Option<Reloads>) -> &'static str {
+    pub async fn run(mut self, mut reloads: Option<Reloads>) -> String {
         loop {
             let is_settled = self.settle().await;
             tokio::select! {
@@ -146,7 +146,7 @@ impl<'a> Keeper<'a> {
                         warn(&format!("{name}: {reason}"));
                     }
                     if self.instances.is_empty() && self.due_local.is_empty() {
-                        return if has_several { "all instances were deregistered or taken over" } else { reason };
+                        return if has_several { "all instances were deregistered or taken over".to_owned() } else { reason };
                     }
                 }
                 planned = next_list(reloads.as_mut()) => {

@@ -103,7 +103,7 @@ final class Acquisition {
     // The report that has woken a waiter may spare it the repetition.
     Json entry = session.entryOf(this);
     if (entry.text("state").equals("GRANTED") && entry.has("guard")) {
-      return accept(entry.object("guard"), 0, limit);
+      return accept(entry.object("guard"), entry.number("epoch"), 0, limit);
     }
 
     Json request =
@@ -143,11 +143,12 @@ final class Acquisition {
     boolean isGranted = response.text("outcome").equals(claim.isTerm() ? "LEADING" : "GRANTED");
     Json guard = (claim.isTerm() ? response : response.first("grants")).object("guard");
     long revision = response.object("header").number("revision");
-    return accept(isGranted ? guard : new Json(), revision, limit);
+    long epoch = response.object("term").number("epoch");
+    return accept(isGranted ? guard : new Json(), epoch, revision, limit);
   }
 
   /** Records a grant or, with an empty guard, the revision at which there was none. */
-  private @Nullable Held accept(Json guard, long revision, Limit limit) {
+  private @Nullable Held accept(Json guard, long epoch, long revision, Limit limit) {
     if (guard.has("token")) {
       session.cluster.splitCheck.ruleOut(limit);
     }
@@ -164,7 +165,7 @@ final class Acquisition {
         return null;
       }
       session.cluster.statistics.onAcquired();
-      return new Held(this, token, guard.text("text"));
+      return new Held(this, token, epoch, guard.text("text"));
     }
   }
 

@@ -70,6 +70,7 @@ final class Campaign {
       if (e instanceof LostException || isStopped()) {
         return null;
       }
+      holder.cluster.timeline().checkNotStranded();
       if (e instanceof ClusterChangedException
           || (e instanceof RefusedException refusal
               && (refusal.isDenial || refusal.concernsAllClients()))) {
@@ -101,8 +102,14 @@ final class Campaign {
     } catch (Exception | Error e) {
       // A guard can fail before the news of the loss has arrived.
       boolean isLoss = term.wasLost || e instanceof LostException || e instanceof StaleException;
-      if (e instanceof InterruptedException || !(isLoss || term.acquisition.isHandingOver())) {
+      boolean hasFailed = !(isLoss || term.acquisition.isHandingOver());
+      boolean isRetried = election.retriesFailed && e instanceof Exception;
+      if (e instanceof InterruptedException || (hasFailed && !isRetried)) {
         throw e;
+      }
+      if (hasFailed) {
+        Log.error("the work of " + term + " has failed; standing again", e);
+        return;
       }
 
       Throwable error = e instanceof LostException ? e.getCause() : e;

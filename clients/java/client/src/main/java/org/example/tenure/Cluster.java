@@ -30,13 +30,16 @@ final class Cluster {
   final double timeout;
 
   private final Transport transport;
+  private final Follower follower;
   private final Semaphore calls = new Semaphore(CALLS_MAX);
 
   Cluster(Members members, Transport transport, double timeout, boolean isOrdered) {
     this.members = members;
     this.transport = transport;
     this.timeout = timeout;
-    splitCheck = new SplitCheck(members, transport, this::send);
+    follower = new Follower(members, transport);
+    transport.pin.onFirstResponse = follower::inquire;
+    splitCheck = new SplitCheck(members, transport, follower, this::send);
     chooser = new Chooser(members, splitCheck, isOrdered);
   }
 
@@ -145,10 +148,15 @@ final class Cluster {
       splitCheck.onSuccess(call);
       return response;
     } catch (Fault fault) {
-      if (fault.otherCluster != null) {
-        splitCheck.onRefusal(member, timeline, fault.otherCluster, life);
+      OtherCluster other = fault.otherCluster;
+      if (other == null) {
+        throw fault;
       }
-      throw fault;
+      if (fault.mayBeExecuted) {
+        timeline.ignorers.put(member, other);
+      }
+      follower.consider(member, timeline, other);
+      throw timeline.hasEnded() ? fault : transport.pin.rejection(other.id(), fault.mayBeExecuted);
     }
   }
 

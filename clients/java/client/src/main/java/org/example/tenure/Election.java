@@ -5,6 +5,7 @@ import java.util.Objects;
 import java.util.Optional;
 import java.util.OptionalLong;
 import java.util.concurrent.Callable;
+import java.util.function.Consumer;
 import org.jspecify.annotations.Nullable;
 
 /** An election of one leader at a time. It is immutable: options return a copy. */
@@ -18,6 +19,8 @@ public final class Election {
 
   private static final int VALUE_BYTES_MAX = 8 << 10;
 
+  final boolean retriesFailed;
+
   private final Holder holder;
   private final Json request;
   private final @Nullable RankFunction rankFunction;
@@ -27,7 +30,9 @@ public final class Election {
       Holder holder,
       Json request,
       @Nullable RankFunction rankFunction,
-      @Nullable FinalRank finalRank) {
+      @Nullable FinalRank finalRank,
+      boolean retriesFailed) {
+    this.retriesFailed = retriesFailed;
     this.holder = holder;
     this.request = request;
     this.rankFunction = rankFunction;
@@ -40,19 +45,21 @@ public final class Election {
   @CheckReturnValue
   public Election id(String id) {
     Arguments.text("the candidate id", id, 1, Arguments.ID_BYTES_MAX);
-    return new Election(holder, request.copy().with("candidate_id", id), rankFunction, finalRank);
+    return new Election(
+        holder, request.copy().with("candidate_id", id), rankFunction, finalRank, retriesFailed);
   }
 
   /** Sets the candidate's priority, by default 0. The greatest wins. */
   @CheckReturnValue
   public Election priority(int priority) {
-    return new Election(holder, request.copy().with("priority", priority), rankFunction, finalRank);
+    return new Election(
+        holder, request.copy().with("priority", priority), rankFunction, finalRank, retriesFailed);
   }
 
   /** Sets a fixed rank, by default 0. Among candidates of equal priority, the greatest wins. */
   @CheckReturnValue
   public Election rank(long rank) {
-    return new Election(holder, request.copy().with("rank", rank), null, finalRank);
+    return new Election(holder, request.copy().with("rank", rank), null, finalRank, retriesFailed);
   }
 
   /**
@@ -71,7 +78,11 @@ public final class Election {
   public Election rank(Callable<OptionalLong> function) {
     Objects.requireNonNull(function, "function");
     return new Election(
-        holder, request, new RankFunction(request.text("name"), function), finalRank);
+        holder,
+        request,
+        new RankFunction(request.text("name"), function),
+        finalRank,
+        retriesFailed);
   }
 
   /**
@@ -83,13 +94,23 @@ public final class Election {
   @CheckReturnValue
   public Election finalRank(FinalRank function) {
     Objects.requireNonNull(function, "function");
-    return new Election(holder, request, rankFunction, function);
+    return new Election(holder, request, rankFunction, function, retriesFailed);
+  }
+
+  /**
+   * Makes {@link #run} stand again after a pause if its task throws an exception, as a latch does.
+   * The term is still recorded as failed.
+   */
+  @CheckReturnValue
+  public Election retryFailed() {
+    return new Election(holder, request, rankFunction, finalRank, true);
   }
 
   /** Adds a label that operators see, beside {@code host} and {@code pid}. */
   @CheckReturnValue
   public Election label(String key, String value) {
-    return new Election(holder, Arguments.withLabel(request, key, value), rankFunction, finalRank);
+    return new Election(
+        holder, Arguments.withLabel(request, key, value), rankFunction, finalRank, retriesFailed);
   }
 
   /**
@@ -141,12 +162,27 @@ public final class Election {
 
   /** Returns the leader's value, unless the election is vacant. */
   public Optional<String> leader() {
+    return currentLeader().map(Leader::value);
+  }
+
+  /** Returns the leader with its ID, token and epoch, unless the election is vacant. */
+  public Optional<Leader> currentLeader() {
     Json response =
         holder.cluster.send(
             new Call("/v1/elections/leader", Json.of("name", request.text("name"))).stateless());
     return response.flag("vacant")
         ? Optional.empty()
-        : Optional.of(response.object("term").text("value"));
+        : Optional.of(Leader.of(response.object("term")));
+  }
+
+  /**
+   * Calls the listener on this thread with the current leader, or none for a vacancy, and then with
+   * each change. After an outage, it gets only the latest state. Returns when the client is closed,
+   * and throws the listener's exception, or a refusal.
+   */
+  public void observe(Consumer<Optional<Leader>> listener) throws InterruptedException {
+    Objects.requireNonNull(listener, "listener");
+    new Observer(holder.cluster, listener).run(request.text("name"));
   }
 
   Waiter waiter(Claim claim, double waitSeconds) {

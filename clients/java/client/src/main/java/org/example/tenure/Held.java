@@ -13,12 +13,14 @@ public final class Held implements AutoCloseable {
   final Acquisition acquisition;
   volatile boolean wasLost;
   private final long token;
+  private final long epoch;
   private final String guard;
   private final AtomicBoolean isReleased = new AtomicBoolean();
 
-  Held(Acquisition acquisition, long token, String guard) {
+  Held(Acquisition acquisition, long token, long epoch, String guard) {
     this.acquisition = acquisition;
     this.token = token;
+    this.epoch = epoch;
     this.guard = guard;
   }
 
@@ -53,12 +55,24 @@ public final class Held implements AutoCloseable {
     return token;
   }
 
+  /**
+   * Returns the number of the term: 1 for the election's first one.
+   *
+   * @throws IllegalStateException if this grant is not a term
+   */
+  public long epoch() {
+    if (!acquisition.claim.isTerm()) {
+      throw new IllegalStateException("only a term has an epoch, unlike " + this);
+    }
+    return epoch;
+  }
+
   /** Returns the text for {@link Keys#guarded} or the {@code Tenure-Guard} header. */
   public String guard() {
     return guard;
   }
 
-  /** Returns keys whose calls throw {@link StaleException} once the grant has ended. */
+  /** Returns keys whose writes throw {@link StaleException} once the grant has ended. */
   public Keys kv() {
     return new Keys(acquisition.session.cluster, Guard.parse(guard), acquisition.session.timeline);
   }

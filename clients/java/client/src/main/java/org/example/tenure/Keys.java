@@ -10,8 +10,8 @@ import java.util.stream.Stream;
 import org.jspecify.annotations.Nullable;
 
 /**
- * The cluster's keys, optionally under guards. Reads are linearizable. A write is repeated only if
- * it certainly had no effect. Calls end at the client's timeout, not at an interrupt.
+ * The cluster's keys, whose writes may have guards. Reads are linearizable. A write is repeated
+ * only if it certainly had no effect. Calls end at the client's timeout, not at an interrupt.
  */
 public final class Keys {
   private static final int PAGE_KEYS = 128;
@@ -97,7 +97,7 @@ public final class Keys {
 
   private Json execute(String operation, Json request) {
     boolean isRead = operation.equals("range");
-    if (guards.isEmpty()) {
+    if (guards.isEmpty() || isRead) {
       Call call = new Call("/v3/kv/" + operation.replace("_", ""), request);
       return cluster.send(isRead ? call.stateless() : call.atMostOnce());
     }
@@ -110,7 +110,7 @@ public final class Keys {
 
     // Unlike a header, a comparison cannot be dropped by a proxy.
     Call call = new Call("/v3/kv/txn", transaction(guards, operation, request)).within(origin);
-    Json response = cluster.send(isRead ? call : call.atMostOnce());
+    Json response = cluster.send(call.atMostOnce());
     if (!response.flag("succeeded")) {
       throw new StaleException("the guard does not hold: the grant has ended");
     }

@@ -105,13 +105,21 @@ final class Members {
 
   /** Returns the number of addresses. Of a name with both IP versions, only one version counts. */
   synchronized long countServers() {
-    long count = 0;
-    for (Endpoint endpoint : endpoints) {
-      List<Member> members = resolved.getOrDefault(endpoint, List.of());
-      long ipv6 = members.stream().filter(one -> one.address instanceof Inet6Address).count();
-      count += Math.max(1, Math.max(ipv6, members.size() - ipv6));
-    }
-    return count;
+    return endpoints.stream().mapToLong(this::countServersOf).sum();
+  }
+
+  /** Returns whether these are all addresses of each endpoint, in one IP version at least. */
+  synchronized boolean isCoveredBy(Set<Member> members) {
+    return endpoints.stream()
+        .allMatch(endpoint ->
+            members.stream().filter(one -> one.endpoint.equals(endpoint)).count()
+                >= countServersOf(endpoint));
+  }
+
+  private synchronized long countServersOf(Endpoint endpoint) {
+    List<Member> members = resolved.getOrDefault(endpoint, List.of());
+    long ipv6 = members.stream().filter(one -> one.address instanceof Inet6Address).count();
+    return Math.max(1, Math.max(ipv6, members.size() - ipv6));
   }
 
   boolean isClosed() {

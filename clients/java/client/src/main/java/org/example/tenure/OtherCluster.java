@@ -2,8 +2,8 @@ package org.example.tenure;
 
 import org.jspecify.annotations.Nullable;
 
-/** A cluster that has refused a request for another one, from which a successor was recovered. */
-record OtherCluster(long id, long revision, boolean isSuccessor) {
+/** A cluster that has refused a request for another one, which a successor replaces. */
+record OtherCluster(long id, boolean isSuccessor) {
   /** Returns null unless the error is such a refusal. */
   static @Nullable OtherCluster of(Json error) {
     Json details = error.first("details");
@@ -12,6 +12,6 @@ record OtherCluster(long id, long revision, boolean isSuccessor) {
     if (!details.text("reason").equals("CLUSTER_CHANGED") || id == 0) {
       return null;
     }
-    return new OtherCluster(id, metadata.number("revision"), metadata.has("successor"));
+    return new OtherCluster(id, metadata.has("successor"));
   }
 }

@@ -1,15 +1,13 @@
 package org.example.tenure;
 
-import java.util.HashSet;
-import java.util.Set;
+import java.util.function.Consumer;
 
-/** Ties a client to one cluster ID, and decides what a response with another one means. */
+/** Ties a client to one cluster ID. {@link Follower} decides when it moves. */
 final class Pin {
-  /** The clusters that the client has left, or knows to be unrelated. */
-  private final Set<Long> excluded = new HashSet<>();
+  /** Is called after the first response of each timeline. */
+  volatile Consumer<Timeline> onFirstResponse = _ -> {};
 
   private volatile Timeline timeline = new Timeline();
-  private long revisionMax;
 
   /** The cluster that was last rejected, so that retries do not repeat the warning. */
   private long rejected;
@@ -18,62 +16,67 @@ final class Pin {
     return timeline;
   }
 
-  /** Records the header of a response. Throws if it is from a cluster that must not be followed. */
-  synchronized void observe(long id, long revision) {
+  /** Records the ID in a response to a request of a timeline. Throws if it must be discarded. */
+  synchronized void observe(Timeline origin, long id) {
+    if (origin.hasEnded()) {
+      throw new Fault(Fault.Kind.HERE, true, origin.end);
+    }
     if (id == 0) {
       return;
     }
+    if (origin.id != 0 && origin.id != id) {
+      Fault fault = new Fault(Fault.Kind.HERE, true, "another cluster has responded");
+      fault.otherCluster = new OtherCluster(id, false);
+      throw fault;
+    }
 
-    Timeline current = timeline;
-    if (current.id == 0 || current.id == id) {
-      current.id = id;
-      revisionMax = Math.max(revisionMax, revision);
-    } else if (!follow(id, revision)) {
-      throw rejection(id, revision, true);
+    origin.id = id;
+    origin.stranded = "";
+    origin.ignorers.clear();
+    if (origin.responses.incrementAndGet() == 1) {
+      onFirstResponse.accept(origin);
     }
   }
 
-  /** Pins another cluster, unless it is behind or excluded. Returns whether it did. */
-  synchronized boolean follow(long id, long revision) {
-    Timeline current = timeline;
-    if (current.id == id || !mayFollow(id, revision)) {
-      return false;
+  /** Moves from a timeline to another cluster, unless the client must not. */
+  synchronized void follow(Timeline origin, OtherCluster other) {
+    if (origin.hasEnded() || !origin.objectionTo(other).isEmpty()) {
+      return;
     }
 
     Timeline next = new Timeline();
-    next.id = id;
-    excluded.add(current.id);
-    revisionMax = revision;
-    current.end = String.format("the cluster ID has changed from %x to %x", current.id, id);
+    next.id = other.id();
+    next.replaced.addAll(origin.replaced);
+    next.bystanders.addAll(origin.bystanders);
+    String end = String.format("the cluster ID has changed from %x to %x", origin.id, next.id);
+    if (other.isSuccessor()) {
+      next.replaced.add(origin.id);
+    } else {
+      next.refilledAt = Clock.now() + origin.stopSeconds();
+      warn(end + " without a recovery; all sessions are lost");
+    }
+    origin.end = end;
     timeline = next;
-    return true;
-  }
-
-  synchronized boolean mayFollow(long id, long revision) {
-    return revision >= revisionMax && !isExcluded(id);
-  }
-
-  synchronized void exclude(long id) {
-    excluded.add(id);
-  }
-
-  synchronized boolean isExcluded(long id) {
-    return excluded.contains(id);
   }
 
   /** Returns the failure of an attempt at a cluster that the client does not follow. */
-  synchronized Fault rejection(long id, long revision, boolean mayBeExecuted) {
+  synchronized Fault rejection(long id, boolean mayBeExecuted) {
+    String objection = timeline.objectionTo(new OtherCluster(id, false));
+    String sequel =
+        objection.isEmpty()
+            ? "which this client follows once all its endpoints have led there for one TTL"
+            : objection + "; check the endpoints";
     String text =
-        String.format(
-            "the member belongs to cluster %x at revision %s, but this client uses cluster %x at"
-                + " revision %s; restart the application if the change is intended, or else check"
-                + " the endpoints or restore the data",
-            id, revision, timeline.id, revisionMax);
+        String.format("expected cluster %x, but found cluster %x, %s", timeline.id, id, sequel);
     if (rejected != id) {
       rejected = id;
-      // A slow log must not hold the lock that every response needs.
-      Threads.start(() -> Log.warning("skipping an endpoint: " + text));
+      warn("skipping an endpoint: " + text);
     }
     return new Fault(Fault.Kind.FOREIGN, mayBeExecuted, text);
+  }
+
+  /** Logs on another thread, because a slow log must not hold the lock that responses need. */
+  private static void warn(String text) {
+    Threads.start(() -> Log.warning(text));
   }
 }

@@ -11,6 +11,11 @@ record Probe(int status, Json message) {
     return status == 200;
   }
 
+  /** Returns whether a member of etcd has responded. */
+  boolean lacksMethod() {
+    return status == 404 || status == 501;
+  }
+
   boolean isReady() {
     return isAccepted() && message.flag("ready");
   }

@@ -1,5 +1,6 @@
 package org.example.tenure;
 
+import java.time.Duration;
 import java.util.List;
 import java.util.Objects;
 import java.util.Optional;
@@ -34,6 +35,10 @@ public final class Registration implements AutoCloseable {
   private volatile boolean hasOwnId;
   private volatile @Nullable TenureException failure;
   private volatile @Nullable Throwable workError;
+
+  /** The default applies if the server tells none. */
+  private volatile Duration shutdownDelay = Duration.ofSeconds(8);
+
   private volatile Status declared;
   private volatile Status checked = new Status(Health.PASSING, "");
   private volatile @Nullable Json drain;
@@ -66,7 +71,11 @@ public final class Registration implements AutoCloseable {
     return isClosed.get() ? Health.CRITICAL : status().health;
   }
 
-  /** Returns why the instance is not registered at present. It keeps trying in the background. */
+  /**
+   * Returns why the instance is not registered at present. It keeps trying in the background,
+   * unless it was replaced or deregistered, or the endpoints have led only to a wrong cluster for a
+   * minute.
+   */
   public Optional<TenureException> failure() {
     return Optional.ofNullable(failure);
   }
@@ -87,6 +96,23 @@ public final class Registration implements AutoCloseable {
     }
   }
 
+  /**
+   * Returns the time for which callers may still use the instance after its removal, as the cluster
+   * has told it.
+   */
+  public Duration shutdownDelay() {
+    return shutdownDelay;
+  }
+
+  /**
+   * Removes the instance, and waits for the {@link #shutdownDelay} or an interrupt, whose flag
+   * stays set. Close the port afterwards.
+   */
+  public void leave() {
+    close();
+    Limit.after((double) shutdownDelay.toSeconds()).interruptibly().sleep();
+  }
+
   /** Removes the instance. If the cluster is unreachable, it is lost after its TTL instead. */
   @Override
   public void close() {
@@ -101,9 +127,9 @@ public final class Registration implements AutoCloseable {
       request.with("failure", "the work threw " + error.getClass().getName());
     }
     try {
-      cluster.send(
-          new Call("/v1/registry/deregister", request).stateless().urgent(),
-          Limit.after(Math.min(cluster.timeout, Cluster.ATTEMPT_SECONDS + 1)));
+      Call call = new Call("/v1/registry/deregister", request).stateless().urgent();
+      Limit limit = Limit.after(Math.min(cluster.timeout, Cluster.ATTEMPT_SECONDS + 1));
+      noteShutdownDelay(cluster.send(call, limit));
     } catch (TenureException e) {
       Log.warning("cannot deregister " + this + ": " + e.getMessage());
     }
@@ -197,6 +223,13 @@ public final class Registration implements AutoCloseable {
     return error instanceof RefusedException ? error.getMessage() : "outage";
   }
 
+  private void noteShutdownDelay(Json response) {
+    long seconds = response.number("shutdown_delay_s");
+    if (seconds > 0) {
+      shutdownDelay = Duration.ofSeconds(seconds);
+    }
+  }
+
   private boolean stop() {
     registry.remove(this);
     return !isClosed.getAndSet(true);
@@ -244,6 +277,7 @@ public final class Registration implements AutoCloseable {
                     : " was replaced or deregistered"),
             outcome);
       }
+      noteShutdownDelay(response);
       isPending = false;
       timeline = Objects.requireNonNull(call.timeline);
       confirm(response, call);
@@ -283,7 +317,13 @@ public final class Registration implements AutoCloseable {
       }
       return true;
     } catch (TenureException e) {
-      if (e instanceof RefusedException || (!isClosed.get() && Clock.now() >= deadline.endAt())) {
+      String stranded = cluster.timeline().stranded;
+      if (!stranded.isEmpty()) {
+        failure = new ClusterChangedException(stranded);
+        Log.warning(this + " is no longer registered: " + stranded);
+        stop();
+      } else if (e instanceof RefusedException
+          || (!isClosed.get() && Clock.now() >= deadline.endAt())) {
         report(e);
       } else {
         Log.debug("cannot send a heartbeat of " + this + ": " + e.getMessage());

@@ -4,16 +4,28 @@ import java.util.ArrayList;
 import java.util.Collections;
 import java.util.HashMap;
 import java.util.HashSet;
+import java.util.LinkedHashSet;
 import java.util.List;
 import java.util.Map;
+import java.util.Objects;
+import java.util.SequencedSet;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 
 /** A client's registrations, and its one watch per resolved service. */
 final class Registry {
+  /** The limits of the watches that no resolver uses, which outlast an outage for later ones. */
+  private static final int IDLE_WATCHES_MAX = 64;
+
+  private static final double IDLE_SECONDS_MAX = 600;
+
   private final Cluster cluster;
   private final Set<Registration> registrations = new HashSet<>();
   private final Map<String, ServiceWatch> watches = new HashMap<>();
+
+  /** The services without a resolver, the longest unused first. */
+  private final SequencedSet<String> idle = new LinkedHashSet<>();
+
   private boolean isClosed;
 
   Registry(Cluster cluster) {
@@ -73,7 +85,8 @@ final class Registry {
 
   private synchronized ServiceWatch subscribe(String service) {
     ServiceWatch watch = watches.get(service);
-    if (watch == null || watch.hasFailed()) {
+    idle.remove(service);
+    if (watch == null || !watch.resume()) {
       watch = new ServiceWatch(cluster, service);
       watches.put(service, watch);
       Threads.start(watch::run);
@@ -83,9 +96,19 @@ final class Registry {
   }
 
   private synchronized void unsubscribe(String service, ServiceWatch watch) {
-    if (--watch.subscribers == 0) {
+    if (--watch.subscribers > 0) {
+      return;
+    }
+    if (watch.hasFailed() || watches.get(service) != watch) {
       watches.remove(service, watch);
       watch.stop();
+      return;
+    }
+
+    watch.idleUntil = Clock.now() + IDLE_SECONDS_MAX;
+    idle.add(service);
+    if (idle.size() > IDLE_WATCHES_MAX) {
+      Objects.requireNonNull(watches.remove(idle.removeFirst())).stop();
     }
   }
 }

@@ -1,5 +1,6 @@
 package org.example.tenure;
 
+import java.lang.ref.Cleaner;
 import java.time.Duration;
 import java.util.List;
 import java.util.Optional;
@@ -8,13 +9,16 @@ import java.util.concurrent.atomic.AtomicBoolean;
 
 /** The current instances of a service, from memory. During an outage it keeps the last state. */
 public final class Resolver implements AutoCloseable {
+  /** Gives up the resolvers that were never closed. */
+  private static final Cleaner CLEANER = Cleaner.create();
+
   private final ServiceWatch watch;
-  private final Runnable unsubscribe;
+  private final Cleaner.Cleanable subscription;
   private final AtomicBoolean isClosed = new AtomicBoolean();
 
   Resolver(ServiceWatch watch, Runnable unsubscribe) {
     this.watch = watch;
-    this.unsubscribe = unsubscribe;
+    subscription = CLEANER.register(this, unsubscribe);
   }
 
   /** Returns the instances that receive traffic. Weight 0 counts only if all have it. */
@@ -39,11 +43,10 @@ public final class Resolver implements AutoCloseable {
     return Clock.duration(Math.max(Clock.now() - watch.confirmedAt, 0));
   }
 
-  /** Ends the service's watch, unless another resolver uses it. */
+  /** Gives the resolver up. Other resolvers are unaffected. */
   @Override
   public void close() {
-    if (!isClosed.getAndSet(true)) {
-      unsubscribe.run();
-    }
+    isClosed.set(true);
+    subscription.clean();
   }
 }

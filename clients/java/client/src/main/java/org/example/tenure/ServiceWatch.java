@@ -14,11 +14,15 @@ final class ServiceWatch {
   /** The number of open resolvers; guarded by the registry's monitor. */
   long subscribers;
 
+  /** The time at which the watch ends unless a resolver uses it again. */
+  volatile double idleUntil = Clock.NEVER;
+
   volatile Receivers receivers = new Receivers(List.of());
-  volatile double confirmedAt;
+  volatile double confirmedAt = Clock.now();
 
   private final Cluster cluster;
   private final String service;
+  private final Limit firstWait;
   private final CompletableFuture<Boolean> firstState = new CompletableFuture<>();
   private volatile boolean isStopped;
   private volatile String lastFailure = "no response in time";
@@ -30,13 +34,21 @@ final class ServiceWatch {
   ServiceWatch(Cluster cluster, String service) {
     this.cluster = cluster;
     this.service = service;
+    firstWait = Limit.after(cluster.timeout);
   }
 
+  /**
+   * Waits for the instances. In an outage that outlasts the client's timeout, there are none yet.
+   */
   void awaitFirstState() {
-    if (!Limit.after(cluster.timeout).or(this::isStopped).awaitDone(firstState)) {
-      throw new UnavailableException("cannot resolve service " + service + ": " + lastFailure);
+    boolean waits = !firstState.isDone() && !firstWait.isReached();
+    if (waits && !firstWait.or(this::isStopped).awaitDone(firstState)) {
+      cluster.checkOpen();
+      Log.warning("cannot resolve service " + service + " yet: " + lastFailure);
     }
-    Threads.result(firstState);
+    if (firstState.isDone()) {
+      Threads.result(firstState);
+    }
   }
 
   boolean hasFailed() {
@@ -47,17 +59,34 @@ final class ServiceWatch {
     return isStopped || cluster.isClosed();
   }
 
+  /** Ends the watch if it has been idle for too long. Returns whether it has ended. */
+  synchronized boolean hasExpired() {
+    isStopped |= Clock.now() >= idleUntil;
+    return isStopped();
+  }
+
+  /** Ends the idle time, unless it has ended the watch. Returns whether the watch is usable. */
+  synchronized boolean resume() {
+    boolean isUsable = !hasExpired() && !hasFailed();
+    idleUntil = Clock.NEVER;
+    return isUsable;
+  }
+
   void stop() {
     isStopped = true;
   }
 
   void run() {
-    Limit life = Limit.until(this::isStopped);
+    Limit life = Limit.until(this::hasExpired);
     Backoff backoff = new Backoff();
-    while (!isStopped()) {
+    while (!hasExpired()) {
       // Every stream starts with a snapshot, because revisions repeat after disks were reverted.
       Timeline timeline = cluster.timeline();
       snapshot.clear();
+      if (!routable.isEmpty()) {
+        // An unrelated cluster lacks the instances that have not followed it yet.
+        life.notAfter(timeline.refilledAt).sleep();
+      }
 
       Json request =
           Json.of("services", Json.of("service", service))

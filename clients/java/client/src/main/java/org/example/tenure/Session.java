@@ -84,6 +84,7 @@ final class Session {
     }
 
     Session session = new Session(cluster, call, response.object("session"));
+    session.timeline.ttl.accumulateAndGet(response.object("session").number("ttl"), Math::max);
     LIVE.add(session);
     Threads.start(session::keepAlive);
     Threads.start(session::follow);

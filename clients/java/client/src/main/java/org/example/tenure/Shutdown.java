@@ -57,15 +57,9 @@ final class Shutdown {
     awaitRelease(work::contains, Limit.after(STOP_SECONDS));
   }
 
-  /** Begins or hastens the shutdown, and waits for it within its limit. */
+  /** Begins or hastens the shutdown, waits within its limit, and leaves bare handles to expire. */
   void run(double graceSeconds) {
     stopAll(graceSeconds);
-    awaitEnd();
-  }
-
-  /** Shuts down without a grace period, and leaves bare handles to expire. */
-  void close() {
-    stopAll(0);
 
     // A framework closes its client after its own shutdown, while other components may still work.
     abandonsHandles = holder.allowance == null;

@@ -31,13 +31,10 @@ final class SplitCheck {
   /** The longest wait of the first request for such a round. */
   private static final double FIRST_WAIT_SECONDS = 1;
 
-  /** The subject of a check. Only the refusal of a call may change the pinned cluster. */
-  private record Subject(long clusterId, boolean mayFollow) {}
-
   private final Members members;
   private final Transport transport;
+  private final Follower follower;
   private final BiFunction<Call, Limit, Json> send;
-  private final Map<Subject, CompletableFuture<Void>> checks = new HashMap<>();
 
   /** The probes of the latest round. */
   private Map<Endpoint, Future<?>> round = Map.of();
@@ -45,9 +42,11 @@ final class SplitCheck {
   /** Created by the first request for a grant, and completed when that may be sent. */
   private @Nullable Future<?> firstWait;
 
-  SplitCheck(Members members, Transport transport, BiFunction<Call, Limit, Json> send) {
+  SplitCheck(
+      Members members, Transport transport, Follower follower, BiFunction<Call, Limit, Json> send) {
     this.members = members;
     this.transport = transport;
+    this.follower = follower;
     this.send = send;
   }
 
@@ -73,39 +72,9 @@ final class SplitCheck {
     }
   }
 
-  /**
-   * Follows the cluster that has refused a call, and returns. Throws a {@link Fault} if the client
-   * stays with its own, or if the limit comes before the decision.
-   */
-  void onRefusal(Member member, Timeline timeline, OtherCluster other, Limit limit) {
-    if (timeline.hasEnded()) {
-      return;
-    }
-
-    Pin pin = transport.pin;
-    CompletableFuture<Void> decision = check(member, timeline, other, true);
-    if (pin.mayFollow(other.id(), other.revision()) && !limit.awaitDone(decision)) {
-      throw new Fault(
-          Fault.Kind.ELSEWHERE,
-          false,
-          String.format("%s belongs to another cluster, %x", member.endpoint, other.id()));
-    }
-    if (!timeline.hasEnded()) {
-      throw pin.rejection(other.id(), other.revision(), false);
-    }
-  }
-
-  /** Probes a member, and notes its cluster in the background if that is another one. */
-  @SuppressWarnings("FutureReturnValueIgnored") // The check records its own result.
+  /** Probes a member, and has its cluster judged if that is another one. */
   Probe probe(Member member) {
-    Timeline timeline = transport.pin.timeline();
-    Probe probe = sendProbe(member, timeline);
-
-    OtherCluster other = probe.otherCluster();
-    if (other != null) {
-      check(member, timeline, other, false);
-    }
-    return probe;
+    return follower.probe(member, transport.pin.timeline());
   }
 
   /** Probes all other addresses in the background, if a round is due. */
@@ -191,6 +160,7 @@ final class SplitCheck {
       return;
     }
 
+    timeline.bystanders.add(foreign.id);
     throw new RefusedException(
         String.format(
             "the endpoints lead to two clusters, which can grant the same lock: %s is in cluster"
@@ -202,35 +172,6 @@ final class SplitCheck {
   private static void await(Future<?> task, Limit limit) {
     if (!task.isDone() && !limit.awaitDone(task)) {
       throw new UnavailableException("cannot check the endpoints for a second cluster in time");
-    }
-  }
-
-  /** Starts or joins the decision about a cluster, which outlasts the callers' limits. */
-  private synchronized CompletableFuture<Void> check(
-      Member member, Timeline timeline, OtherCluster other, boolean mayFollow) {
-    member.isSuspect = members.countServers() > 1;
-    if (transport.pin.isExcluded(other.id())) {
-      return CompletableFuture.completedFuture(null);
-    }
-
-    checks.values().removeIf(CompletableFuture::isDone);
-    return checks.computeIfAbsent(
-        new Subject(other.id(), mayFollow),
-        subject -> Threads.run(() -> decide(member, timeline, other, mayFollow)));
-  }
-
-  private void decide(Member member, Timeline timeline, OtherCluster other, boolean mayFollow) {
-    boolean serves = findReady(members.except(member), timeline) != null;
-    if (timeline.hasEnded()) {
-      return;
-    }
-
-    if (serves) {
-      if (!other.isSuccessor()) {
-        transport.pin.exclude(other.id());
-      }
-    } else if (mayFollow) {
-      transport.pin.follow(other.id(), other.revision());
     }
   }
 

@@ -55,7 +55,7 @@ public final class Tenure implements AutoCloseable {
 
   public Election election(String name) {
     Json request = Json.of("name", Arguments.name("an election's name", name));
-    return new Election(holder, request.with("labels", Host.LABELS), null, null);
+    return new Election(holder, request.with("labels", Host.LABELS), null, null, false);
   }
 
   /** Returns the keys without a guard. Under a grant, use {@link Held#kv}. */
@@ -69,8 +69,9 @@ public final class Tenure implements AutoCloseable {
   }
 
   /**
-   * Waits for the instances of a service. Its open resolvers share one watch, so further ones cost
-   * no request.
+   * Waits for the instances of a service. In an outage that outlasts the timeout, it warns and
+   * starts with none. The client keeps one watch for some minutes after its last resolver, so this
+   * may be called for each request.
    */
   public Resolver resolve(String service) {
     return registry.resolve(Arguments.name("a service's name", service));
@@ -110,15 +111,12 @@ public final class Tenure implements AutoCloseable {
   }
 
   /**
-   * Deregisters all instances, and then does the same as {@link #close(Duration)} with no grace. A
-   * handle that has not been released when this returns is left to expire, with a warning: it is
-   * renewed only as long as a task of {@code run} or {@code call} still runs. After {@link
-   * #stopWork}, handles stay renewed.
+   * Deregisters all instances, and then does the same as {@link #close(Duration)} with no grace.
    */
   @Override
   public void close() {
     registry.close();
-    shutdown.close();
+    shutdown.run(0);
   }
 
   /**
@@ -130,6 +128,10 @@ public final class Tenure implements AutoCloseable {
    * <p>Grants are renewed, and calls are served, until the last grant is released. This method
    * returns then, or 2 s after the grace period, and does not wait for the task that calls it. The
    * rest continues on daemon threads; the grants of a process that exits expire after the TTL.
+   *
+   * <p>A handle that has not been released when this returns is left to expire, with a warning: it
+   * is renewed only as long as a task of {@code run} or {@code call} still runs. After {@link
+   * #stopWork}, handles stay renewed.
    *
    * <p>Of several calls, the grace period that ends first applies. An interrupt ends it too, unless
    * the caller is a task under a grant.
@@ -219,7 +221,7 @@ public final class Tenure implements AutoCloseable {
       return this;
     }
 
-    /** Sets the PEM files of a client certificate and its PKCS#8 key. Changes need no restart. */
+    /** Sets the PEM files of a client certificate and its key. Changes need no restart. */
     public Builder certificate(Path certificate, Path key) {
       this.certificate = Objects.requireNonNull(certificate, "certificate");
       this.key = Objects.requireNonNull(key, "key");

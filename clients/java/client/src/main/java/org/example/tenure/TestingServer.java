@@ -229,8 +229,8 @@ public class TestingServer implements AutoCloseable {
       operator.cluster.send(new Call("/v3/kv/range", Json.of("key", new byte[1])), Limit.after(1));
       return true;
     } catch (IOException | TenureException e) {
-      // A test may have enabled authentication.
-      return e instanceof RefusedException;
+      // A test may have enabled authentication, or replaced the data.
+      return e instanceof RefusedException || e instanceof ClusterChangedException;
     }
   }
 

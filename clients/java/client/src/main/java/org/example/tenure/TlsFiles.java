@@ -27,7 +27,8 @@ import org.jspecify.annotations.Nullable;
 
 /** TLS settings from PEM files, which are read again when they change. */
 final class TlsFiles implements Supplier<SSLContext> {
-  private static final Pattern KEY = Pattern.compile("-----BEGIN PRIVATE KEY-----([^-]+)-----END");
+  private static final Pattern KEY =
+      Pattern.compile("-----BEGIN (RSA |EC )?PRIVATE KEY-----([^-]+)-----END");
 
   private final @Nullable Path ca;
   private final @Nullable Path certificate;
@@ -89,9 +90,12 @@ final class TlsFiles implements Supplier<SSLContext> {
     Matcher pem = KEY.matcher(Files.readString(key, ISO_8859_1));
     Arguments.require(
         pem.find(),
-        "%s has no unencrypted PKCS#8 key; convert it with `openssl pkcs8 -topk8 -nocrypt`",
+        "%s has no unencrypted private key; convert it with `openssl pkcs8 -topk8 -nocrypt`",
         key);
-    var encoded = new PKCS8EncodedKeySpec(Base64.getMimeDecoder().decode(pem.group(1)));
+    byte[] der = Base64.getMimeDecoder().decode(pem.group(2));
+    var encoded =
+        new PKCS8EncodedKeySpec(
+            pem.group(1) == null ? der : Pkcs8.wrap(der, chain[0].getPublicKey()));
     PrivateKey secret =
         KeyFactory.getInstance(chain[0].getPublicKey().getAlgorithm()).generatePrivate(encoded);
 

@@ -68,8 +68,10 @@ final class Transport {
 
       String body = response.readBody();
       isReusable = response.allowsReuse();
-      return new Probe(response.status, Json.parse(body));
-    } catch (IOException e) {
+      Json message = Json.parse(body);
+      message.texts("replaces").forEach(id -> timeline.replaced.add(Long.parseUnsignedLong(id)));
+      return new Probe(response.status, message);
+    } catch (IOException | NumberFormatException e) {
       return Probe.UNANSWERED;
     } finally {
       finish(member, connection, isReusable);
@@ -205,11 +207,7 @@ final class Transport {
     // Every field is optional, so a proxy's JSON page would pass for an empty response.
     if (response.status == 200 && (message.hasObject("header") || message.hasObject("result"))) {
       Json result = message.has("result") ? message.object("result") : message;
-      Json header = result.object("header");
-      pin.observe(header.number("cluster_id"), header.number("revision"));
-      if (timeline.hasEnded()) {
-        throw new Fault(Fault.Kind.HERE, true, timeline.end);
-      }
+      pin.observe(timeline, result.object("header").number("cluster_id"));
       return result;
     }
 

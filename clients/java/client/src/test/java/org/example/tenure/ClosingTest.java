@@ -58,15 +58,17 @@ final class ClosingTest extends ClientTestBase {
   @Test
   void shutdownRenewsAndServesAHandleUntilItsRelease() throws Exception {
     Held held = client.lock(name).acquire();
-    client.close(Duration.ZERO);
+    Future<?> closing = Threads.run(() -> client.close(HOUR));
+    Lock other = client.lock(name + "/other");
+    eventually(() -> isRefused(background(() -> other.call(Held::token))));
 
     PitfallsTest.awaitRenewal(held);
     held.kv().put(name, "done");
     assertEquals("done", client.kv().get(name).orElseThrow().value());
-    assertThrows(IllegalStateException.class, client.lock(name + "/other")::tryAcquire);
     assertTrue(db.lock(name).tryAcquire().isEmpty());
 
     held.close();
+    closing.get();
     eventually(client.cluster::isClosed);
     assertEquals(0, count("holder_count"));
   }

@@ -19,6 +19,8 @@ import java.util.Map;
 import java.util.concurrent.atomic.AtomicInteger;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.io.TempDir;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.CsvSource;
 
 /** The connection contract. */
 final class ConnectionsTest extends ClientTestBase {
@@ -136,41 +138,23 @@ final class ConnectionsTest extends ClientTestBase {
   }
 
   @Test
-  void anotherClusterIsFollowedOnlyForwards() throws Exception {
-    FakeMember member = fixtures.own(new FakeMember());
-    Keys keys = fixtures.client(Tenure.builder(member.endpoint())).kv();
-    keys.get(name);
-
-    member.header = Json.of("cluster_id", 11).with("revision", 4);
-    assertTrue(
-        assertThrows(ClusterChangedException.class, () -> keys.get(name))
-            .getMessage()
-            .matches(".*cluster b .*cluster a .*"));
-    member.header = Json.of("cluster_id", "18446744073709551615").with("revision", 6);
-    assertTrue(keys.get(name).isEmpty());
-    member.header = Json.of("cluster_id", 10).with("revision", 7);
-    assertThrows(ClusterChangedException.class, () -> keys.get(name));
-  }
-
-  @Test
   void newClusterEndsGrantsAndGetsTheRegistrations() throws Exception {
-    TestingServer before = fixtures.server();
+    TestingServer before = fixtures.server("--data-dir=" + folder.resolve("before"));
     Tenure.Builder direct = Tenure.builder(before.endpoints());
     fixtures.client(direct).kv().get(name);
-    TestingServer after = fixtures.server();
+    TestingServer after = fixtures.server("--data-dir=" + folder.resolve("after"));
     Tenure other = fixtures.client(Tenure.builder(after.endpoints()));
     other.service(name).register();
-    Fixtures.post(other, "/v1/raise-revision", Json.of("above", 2_000_000_000_000_000L));
     after.stop();
 
-    Tenure client =
-        fixtures.client(
-            Tenure.builder(before.endpoints() + "," + after.endpoints()).ttl(Duration.ofHours(1)));
+    Tenure client = fixtures.client(Tenure.builder(before.endpoints()).ttl(Duration.ofSeconds(3)));
     Held held = client.lock(name).acquire();
     client.service(name).register();
     Resolver resolver = client.resolve(name);
     before.stop();
-    after.start();
+    Files.move(folder.resolve("before"), folder.resolve("aside"));
+    Files.move(folder.resolve("after"), folder.resolve("before"));
+    before.start();
 
     eventually(() -> resolver.all().size() == 2);
     assertFalse(held.isValid());
@@ -183,13 +167,7 @@ final class ConnectionsTest extends ClientTestBase {
     Path good = certificates("good");
     Path other = certificates("other");
     int port = freePort();
-    TestingServer server =
-        fixtures.server(
-            "--listen-client-http-urls=https://127.0.0.1:" + port,
-            "--cert-file=" + good + "/m/server.crt",
-            "--key-file=" + good + "/m/server.key",
-            "--client-cert-auth",
-            "--trusted-ca-file=" + good + "/ca.crt");
+    TestingServer server = serveTls(port, good);
     // The CA that matters follows another one without a newline.
     String unrelated = Files.readString(certificates("unrelated").resolve("ca.crt")).strip();
     Files.writeString(good.resolve("ca.crt"), unrelated + Files.readString(good.resolve("ca.crt")));
@@ -220,6 +198,40 @@ final class ConnectionsTest extends ClientTestBase {
       Files.copy(good.resolve(file), other.resolve(file), StandardCopyOption.REPLACE_EXISTING);
     }
     assertEquals("v", outdated.kv().get(name).orElseThrow().value());
+  }
+
+  @ParameterizedTest
+  @CsvSource({
+    "ec -pkeyopt ec_paramgen_curve:P-256, EC PRIVATE KEY",
+    "ec -pkeyopt ec_paramgen_curve:P-384, EC PRIVATE KEY",
+    "rsa:2048, RSA PRIVATE KEY"
+  })
+  void keysInSec1AndPkcs1AreRead(String algorithm, String label) throws Exception {
+    Path set = certificates("set");
+    String issue =
+        """
+        cd %s && openssl req -x509 -CA ca.crt -CAkey ca.key -subj /CN=root -nodes -newkey %s \
+          -addext basicConstraints=CA:FALSE -keyout new.key -out root.crt &&
+        openssl pkey -traditional -in new.key -out root.key
+        """
+            .formatted(set, algorithm);
+    Fixtures.run("sh", "-c", issue);
+    assertTrue(Files.readString(set.resolve("root.key")).startsWith("-----BEGIN " + label));
+
+    int port = freePort();
+    serveTls(port, set);
+    Keys keys = secure("db.test:" + port, set, set).kv();
+    keys.put(name, "v");
+    assertEquals("v", keys.get(name).orElseThrow().value());
+  }
+
+  private TestingServer serveTls(int port, Path set) {
+    return fixtures.server(
+        "--listen-client-http-urls=https://127.0.0.1:" + port,
+        "--cert-file=" + set + "/m/server.crt",
+        "--key-file=" + set + "/m/server.key",
+        "--client-cert-auth",
+        "--trusted-ca-file=" + set + "/ca.crt");
   }
 
   private static int freePort() throws Exception {

@@ -20,6 +20,7 @@ public final class HolderDriver {
 
   private final Map<String, Tenure> clients = new HashMap<>();
   private final Map<String, Work> jobs = new ConcurrentHashMap<>();
+  private final Map<String, Registration> instances = new ConcurrentHashMap<>();
   private volatile double clockOffset;
 
   private HolderDriver() {}
@@ -40,8 +41,10 @@ public final class HolderDriver {
       case "open" -> open(command);
       case "close" -> close(command, clients.remove(command.text("client"))::close);
       case "shutdown" -> close(command, () -> client.close(duration(command, "grace")));
-      case "register" ->
-          client.service(command.text("service")).id(command.text("client")).register();
+      case "register" -> register(client, command);
+      case "leave" -> new Thread(() -> leave(command.text("client"))).start();
+      case "resolve" -> new Thread(() -> resolve(client, command)).start();
+      case "observe" -> new Thread(() -> observe(client, command)).start();
       case "start" -> {
         Work work = new Work(client, command);
         jobs.put(work.id, work);
@@ -80,11 +83,50 @@ public final class HolderDriver {
         .start();
   }
 
+  private void register(Tenure client, Json command) {
+    String name = command.text("client");
+    Registration instance = client.service(command.text("service")).id(name).register();
+    instances.put(name, instance);
+    Threads.start(() -> {
+      Limit.until(() -> instance.health() == Health.CRITICAL).sleep();
+      instance.failure().ifPresent(error -> emit(name, "ended", Json.of("text", error.toString())));
+    });
+  }
+
+  private void leave(String name) {
+    instances.get(name).leave();
+    emit(name, "left", new Json());
+  }
+
+  private void resolve(Tenure client, Json command) {
+    try (Resolver resolver = client.resolve(command.text("service"))) {
+      emit(command.text("client"), "found", Json.of("token", resolver.all().size()));
+    } catch (TenureException e) {
+      emit(command.text("client"), "unsure", Json.of("text", e.toString()));
+    }
+  }
+
+  private void observe(Tenure client, Json command) {
+    String name = command.text("client");
+    try {
+      client
+          .election(command.text("election"))
+          .observe(leader ->
+              emit(name, "leader", Json.of("token", leader.map(Leader::epoch).orElse(0L))));
+    } catch (InterruptedException | TenureException e) {
+      emit(name, "log", Json.of("text", e.toString()));
+    }
+  }
+
   /** Stands for term after term, until the client is closed or the work fails. */
   private void stand(Tenure client, Json command) {
     String id = command.text("job");
     Election election =
         client.election(command.text("election")).id(id).priority((int) command.number("priority"));
+
+    if (command.flag("retry_failed")) {
+      election = election.retryFailed();
+    }
 
     long rank = command.number("final_rank");
     if (rank != 0) {
@@ -108,6 +150,7 @@ public final class HolderDriver {
   }
 
   private void lead(String id, Held term, Duration failsAfter) throws InterruptedException {
+    emit(id, "epoch", Json.of("token", term.epoch()));
     emit(id, "enter", Json.of("token", term.token()));
     try {
       Thread.sleep(failsAfter.toMillis());

@@ -118,6 +118,20 @@ final class StoppingTest extends ClientTestBase {
   }
 
   @Test
+  void bareHandleIsNoLongerRenewedAfterTheGracePeriod() throws Exception {
+    TestingServer member = fixtures.server();
+    Tenure.Builder builder = Tenure.builder(member.endpoints()).ttl(Duration.ofSeconds(2));
+    Tenure client = fixtures.own(builder.build());
+    Held forgotten = client.lock(name).acquire();
+
+    client.close(Duration.ofMillis(100));
+
+    Held successor = fixtures.client(builder).lock(name).acquire(Fixtures.PATIENCE);
+    assertTrue(successor.token() > forgotten.token());
+    successor.release();
+  }
+
+  @Test
   void shutdownIsReportedAfterAnOutage() throws Exception {
     TestingServer member = fixtures.server();
     Tenure client =
@@ -126,7 +140,19 @@ final class StoppingTest extends ClientTestBase {
                 .ttl(Fixtures.PATIENCE)
                 .timeout(Duration.ofSeconds(2))
                 .build());
-    Held term = client.election(name).lead("", Fixtures.PATIENCE);
+    var started = new CompletableFuture<Void>();
+    var mayReturn = new CompletableFuture<Void>();
+    Task<RuntimeException> deafToInterrupts =
+        term -> {
+          started.complete(null);
+          mayReturn.join();
+        };
+    Future<?> leading =
+        background(() -> {
+          client.election(name).run("", deafToInterrupts);
+          return null;
+        });
+    started.join();
 
     // The shutdown waits for the term, so the outage outlasts the timeout of a call.
     member.stop();
@@ -134,6 +160,7 @@ final class StoppingTest extends ClientTestBase {
     member.start();
 
     awaitReport(fixtures.client(Tenure.builder(member.endpoints())));
-    term.release();
+    mayReturn.complete(null);
+    leading.get();
   }
 }

@@ -14,7 +14,7 @@ import org.junit.jupiter.api.Test;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.ValueSource;
 
-/** A client of cluster 10, whose second endpoint leads to cluster 11 with a higher revision. */
+/** A client of cluster 10, whose second endpoint leads to cluster 11. */
 final class StrayClusterTest extends ClientTestBase {
   private final List<String> warnings = fixtures.warningsAbout("skipping an endpoint");
   private FakeMember own;
@@ -26,7 +26,7 @@ final class StrayClusterTest extends ClientTestBase {
     own = fixtures.own(new FakeMember());
     stray = fixtures.own(new FakeMember());
     stray.header = Json.of("cluster_id", 11).with("revision", 90);
-    stray.otherCluster = Json.of("cluster_id", "b").with("revision", 90);
+    stray.otherCluster = Json.of("cluster_id", "b");
 
     Tenure.Builder builder = Tenure.builder(own.endpoint() + "," + stray.endpoint());
     client = fixtures.own(builder.orderedEndpoints(true).timeout(Duration.ofSeconds(8)).build());
@@ -56,6 +56,7 @@ final class StrayClusterTest extends ClientTestBase {
   @Test
   void unrelatedClusterIsNeverFollowed() {
     meetStrayCluster();
+    eventually(() -> client.cluster.timeline().bystanders.contains(11L));
     own.close();
     // The call ends with a timeout, which must not hide the rejections before it.
     hangAfterReplies(stray, 3);
@@ -66,14 +67,22 @@ final class StrayClusterTest extends ClientTestBase {
   }
 
   @Test
-  void successorIsFollowedOnceThePinnedClusterIsGone() {
+  void successorIsFollowedAlthoughThePinnedClusterServes() {
     stray.otherCluster.with("successor", "true");
     meetStrayCluster();
-    assertEquals(10, client.cluster.timeline().id);
-
-    own.close();
-    client.kv().get(name);
     assertEquals(11, client.cluster.timeline().id);
+  }
+
+  @Test
+  void serversThatIgnoreTheIdAndLackProbesAreFollowedAfterOneTtl() {
+    client.cluster.timeline().ttl.set(2);
+    stray.otherCluster = null;
+    own.header = stray.header;
+    own.probeStatus = 404;
+    stray.probeStatus = 404;
+
+    assertThrows(ClusterChangedException.class, () -> client.kv().get(name));
+    eventually(() -> client.cluster.timeline().id == 11);
   }
 
   /** Lets a member reply to so many further calls, and then outlast the client's timeout. */

@@ -87,8 +87,8 @@ final class TwoClustersTest extends ClientTestBase {
   }
 
   @Test
-  void recreatedServerIsReportedUntilItIsAhead(@TempDir Path folder) throws Exception {
-    String advice = "restore the data";
+  void callsFailUntilTheClientFollowsARecreatedServer(@TempDir Path folder) throws Exception {
+    String advice = "for one TTL";
     List<String> warnings = fixtures.warningsAbout(advice);
     fixtures.server("--data-dir=" + folder.resolve("new"), "--initial-cluster-token=new").stop();
     TestingServer server = fixtures.server("--data-dir=" + folder.resolve("data"));
@@ -117,7 +117,6 @@ final class TwoClustersTest extends ClientTestBase {
     }
 
     Tenure fresh = server.connect();
-    Fixtures.post(fresh, "/v1/raise-revision", Json.of("above", 2_000_000_000_000_000L));
     fresh.service(name).register();
     eventually(() -> terms.get() == 2 && resolver.all().size() == 2);
     assertFalse(held.release());
@@ -126,7 +125,7 @@ final class TwoClustersTest extends ClientTestBase {
   /** Starts a member of another cluster, which responds only after the first request is due. */
   private FakeMember stranger() throws IOException {
     FakeMember stranger = fixtures.own(new FakeMember());
-    stranger.otherCluster = Json.of("cluster_id", "b").with("revision", 1);
+    stranger.otherCluster = Json.of("cluster_id", "b");
     stranger.beforeProbeReply = () -> Limit.after(0.1).sleep();
     return stranger;
   }

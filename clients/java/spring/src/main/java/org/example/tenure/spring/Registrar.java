@@ -33,6 +33,7 @@ final class Registrar {
   private final Tenure tenure;
   private final Duration ttl;
   private final Map<List<String>, Registration> registered = new ConcurrentHashMap<>();
+  private volatile Duration shutdownDelay = Duration.ZERO;
 
   Registrar(Tenure tenure, Duration ttl) {
     this.tenure = Objects.requireNonNull(tenure, "tenure");
@@ -67,7 +68,13 @@ final class Registrar {
     Registration registration = registered.remove(instance.key());
     if (registration != null) {
       registration.close();
+      shutdownDelay = registration.shutdownDelay();
     }
+  }
+
+  /** Returns the time for which callers may still use the instance that has left last. */
+  Duration shutdownDelay() {
+    return shutdownDelay;
   }
 
   void setStatus(Description instance, String status) {

@@ -1,6 +1,7 @@
 package org.example.tenure.spring;
 
 import java.time.Duration;
+import java.util.Optional;
 import java.util.function.Supplier;
 import org.apache.commons.logging.Log;
 import org.apache.commons.logging.LogFactory;
@@ -43,7 +44,7 @@ class RegistrationLifecycle implements SmartLifecycle, ApplicationListener<Appli
 
   private final Registrar registrar;
   private final Supplier<Registrar.Description> instance;
-  private final Duration shutdownDelay;
+  private final Optional<Duration> shutdownDelay;
   private final Duration readinessInterval;
   private final ObjectProvider<Readiness> readiness;
   private final ConfigurableApplicationContext context;
@@ -216,7 +217,7 @@ class RegistrationLifecycle implements SmartLifecycle, ApplicationListener<Appli
 
     hasLeft = false;
     try {
-      Thread.sleep(shutdownDelay.toMillis());
+      Thread.sleep(shutdownDelay.orElseGet(registrar::shutdownDelay).toMillis());
     } catch (InterruptedException e) {
       Thread.currentThread().interrupt();
     }

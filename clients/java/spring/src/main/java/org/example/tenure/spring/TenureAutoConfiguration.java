@@ -55,6 +55,14 @@ public final class TenureAutoConfiguration {
     @Bean
     @ConditionalOnMissingBean(LockProvider.class)
     TenureLockProvider tenureLockProvider(Tenure tenure, TenureProperties properties) {
+      String prefix = properties.shedlockPrefix();
+      if (prefix == null) {
+        throw new IllegalArgumentException(
+            "set tenure.shedlock-prefix to a prefix that only this application uses, such as"
+                + " shedlock/billing/, or applications skip each other's tasks of the same name. If"
+                + " instances of 0.8.0 or earlier run, set it to their default, shedlock/");
+      }
+
       Set<Option> options = EnumSet.noneOf(Option.class);
       if (properties.shedlockQuickTakeover()) {
         options.add(Option.QUICK_TAKEOVER);
@@ -62,7 +70,7 @@ public final class TenureAutoConfiguration {
       if (properties.shedlockEnforceAtMostFor()) {
         options.add(Option.ENFORCE_AT_MOST_FOR);
       }
-      return new TenureLockProvider(tenure, properties.shedlockPrefix(), options);
+      return new TenureLockProvider(tenure, prefix, options);
     }
   }
 

@@ -4,6 +4,7 @@ import java.nio.file.Path;
 import java.time.Duration;
 import java.util.List;
 import java.util.Map;
+import java.util.Optional;
 import org.example.tenure.Tenure;
 import org.jspecify.annotations.Nullable;
 import org.springframework.beans.factory.BeanFactory;
@@ -30,7 +31,7 @@ import org.springframework.util.Assert;
  * @param cacert Path of a PEM file with the trusted CA certificates.
  * @param cert Path of a PEM file with the client certificate.
  * @param key Path of a PEM file with the client certificate's PKCS#8 key.
- * @param shedlockPrefix Prefix of ShedLock's locks and keys.
+ * @param shedlockPrefix Prefix of ShedLock's locks and keys. Required with ShedLock.
  * @param shedlockQuickTakeover Whether a task is free when its session ends, even before
  *     lockAtMostFor.
  * @param shedlockEnforceAtMostFor Whether a task is free at lockAtMostFor, even if it still runs.
@@ -51,7 +52,7 @@ record TenureProperties(
     @DefaultValue("") String cacert,
     @DefaultValue("") String cert,
     @DefaultValue("") String key,
-    @DefaultValue("shedlock/") String shedlockPrefix,
+    @Nullable String shedlockPrefix,
     boolean shedlockQuickTakeover,
     boolean shedlockEnforceAtMostFor,
     @DefaultValue("") String lockRegistryPrefix,
@@ -78,7 +79,8 @@ record TenureProperties(
    * @param secure Whether the instance serves HTTPS. Defaults to the web server's setting.
    * @param metadata Weight, zone, version and labels of the instance.
    * @param readinessInterval Time between checks of Actuator's readiness group; 0 disables them.
-   * @param shutdownDelay Time between deregistering and closing the port.
+   * @param shutdownDelay Time between deregistering and closing the port. Defaults to what the
+   *     cluster says.
    */
   record Discovery(
       boolean enabled,
@@ -90,7 +92,7 @@ record TenureProperties(
       @Nullable Boolean secure,
       @DefaultValue Map<String, String> metadata,
       @DefaultValue("3s") String readinessInterval,
-      @DefaultValue("8s") String shutdownDelay) {
+      @Nullable String shutdownDelay) {
 
     Discovery {
       Assert.isTrue(
@@ -102,8 +104,9 @@ record TenureProperties(
       return duration("tenure.discovery.readiness-interval", readinessInterval);
     }
 
-    Duration parsedShutdownDelay() {
-      return duration("tenure.discovery.shutdown-delay", shutdownDelay);
+    Optional<Duration> parsedShutdownDelay() {
+      return Optional.ofNullable(shutdownDelay)
+          .map(text -> duration("tenure.discovery.shutdown-delay", text));
     }
   }
 

@@ -16,12 +16,14 @@ import java.util.List;
 import java.util.Locale;
 import java.util.Optional;
 import java.util.Set;
+import java.util.stream.Stream;
 import net.javacrumbs.shedlock.core.LockProvider;
 import org.example.tenure.Tenure;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.CsvSource;
+import org.springframework.boot.SpringApplication;
 import org.springframework.context.annotation.Bean;
 import org.springframework.core.NestedExceptionUtils;
 import org.springframework.core.env.Environment;
@@ -92,6 +94,19 @@ class AutoConfigurationTest {
     } finally {
       Thread.currentThread().setContextClassLoader(original);
     }
+  }
+
+  @Test
+  void shedLockNeedsAPrefix() {
+    var application = new SpringApplication(Application.class);
+    String[] arguments =
+        Stream.of(SecuredServer.SHARED.arguments())
+            .filter(argument -> !argument.contains("shedlock-prefix"))
+            .toArray(String[]::new);
+
+    var error = assertThrows(RuntimeException.class, () -> application.run(arguments).close());
+    String message = NestedExceptionUtils.getMostSpecificCause(error).getMessage();
+    assertTrue(message.contains("their default, shedlock/"), message);
   }
 
   @Test

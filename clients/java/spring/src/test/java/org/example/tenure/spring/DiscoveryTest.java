@@ -93,9 +93,19 @@ class DiscoveryTest {
   }
 
   @Test
-  void defaultShutdownDelayOutlastsCachedDnsRecords() {
-    Duration delay = observer.getBean(TenureProperties.class).discovery().parsedShutdownDelay();
-    assertTrue(delay.compareTo(Duration.ofSeconds(5)) > 0, delay.toString());
+  void portStaysOpenForTheDelayThatTheClusterGives() throws Exception {
+    long began;
+    try (var web =
+        Application.start(
+            Application.class,
+            "spring.application.name=web",
+            "local.server.port=8080",
+            "tenure.discovery.enabled=true")) {
+      awaitInstances(1);
+      began = System.nanoTime();
+    }
+    Duration waited = Duration.ofNanos(System.nanoTime() - began);
+    assertTrue(waited.toSeconds() >= 2, waited.toString());
   }
 
   @Test

@@ -68,6 +68,7 @@ final class SecuredServer {
   String[] arguments(String... more) {
     Map<String, String> properties = new HashMap<>();
     properties.put("tenure.endpoints", url);
+    properties.put("tenure.shedlock-prefix", "shedlock/");
     properties.put("tenure.cacert", file("ca.crt"));
     properties.put("tenure.cert", file("app.crt"));
     properties.put("tenure.key", file("app.key"));

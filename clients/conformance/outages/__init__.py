@@ -1,0 +1,1 @@
+"""Checks that applications outlast outages, recoveries and recreated servers; see ../README.md."""
