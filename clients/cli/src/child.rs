@@ -49,6 +49,12 @@ pub fn has_ended_unaided() -> bool {
     !crate::signals::has_arrived() && !WAS_ABANDONED.load(Ordering::Relaxed)
 }
 
+/// Returns the failure of a server that has made itself a daemon, and so had to be stopped.
+pub fn daemon_failure() -> Option<&'static str> {
+    let note = "the command has left its server in the background; a server must stay in the foreground";
+    (WAS_ABANDONED.load(Ordering::Relaxed) && !crate::signals::has_arrived()).then_some(note)
+}
+
 /// Variable with the sessions of all enclosing `tenure` processes, separated by commas.
 const OUTER_SESSIONS: &str = "TENURE_OUTER_SESSIONS";
 /// Time that a command has to stop after its grant was revoked. It is short because successors may

@@ -32,7 +32,7 @@ SITUATIONS = {
     "retired": ("start a, stop a", "retire", ""),
     "preview/temporary": ("start a, stop a", "", ""),
     "one-off": ("start a, finish a", "", "warning unless finished"),
-    "daemon": ("start a, daemonize a", "", "warning"),
+    "daemon": ("start a, daemonize a", "", "error unless a library"),
     "crash": ("start a, crash a", "", "error"),
     "failed-rollout": ("start a, start b, stop a, stop b", "", "warning"),
 }
@@ -45,7 +45,7 @@ def build_clients(stage: Stage, builds_all: bool) -> dict[str, Client]:
     endpoints = stage.members.endpoints
 
     def command_line(kind: str, name: str, identity: str) -> list[str]:
-        words = ["elect"] if kind == "election" else ["register", "--port=80", "--shutdown-delay=0s"]
+        words = ["elect", "--value=127.0.0.1:80"] if kind == "election" else ["register", "--port=80", "--shutdown-delay=0s"]
         script = 'read -r line; case $line in crash) exit 1;; daemonize) sleep 600 & ;; esac'
         options = [name, "--id", identity, "--endpoints", endpoints]
         return [str(stage.binaries / "tenure"), *words, *options, "--", "sh", "-c", script]
@@ -127,10 +127,11 @@ class Cell:
         return {candidate["id"] for candidate in [*leader, *state.get("candidates", [])]}
 
     def errors(self) -> list[str]:
-        return [f"{ERRORS[self.kind]} {self.name}"] if self.result == "error" else []
+        is_daemon = self.result == "error unless a library" and self.is_command_line
+        return [f"{ERRORS[self.kind]} {self.name}"] if is_daemon or self.result == "error" else []
 
     def warnings(self) -> list[str]:
-        is_stop = self.result == "warning unless finished" and not self.is_command_line
+        is_stop = " unless " in self.result and not self.is_command_line
         return [f"{self.kind}-stopped {self.name}"] if is_stop or self.result == "warning" else []
 
     def close(self) -> None:

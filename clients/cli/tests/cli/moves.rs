@@ -23,6 +23,16 @@ fn candidates<const N: usize>(member: &Single, ids: [&str; N], flags: &[&str]) -
     running
 }
 
+/// Registers an instance of `web` at 192.0.2.7, which is thus an address of `machine`.
+fn register_at_an_address(member: &Single, machine: &str) {
+    let endpoints = json!([{"host": "192.0.2.7", "port": 80}]);
+    let web = json!({
+        "service": "web", "id": "1", "machine": machine, "incarnation": 1, "ttl_s": 600, "endpoints": endpoints
+    });
+    let request = json!({"registration": web, "health": "HEALTH_PASSING"});
+    post(member.server.launch.client_port, "/v1/registry/register", &request.to_string());
+}
+
 fn start(member: &Single, line: &str) -> Running {
     let endpoints = format!("--endpoints={}", member.address());
     let (subcommand, rest) = line.split_once(' ').unwrap();
@@ -52,12 +62,7 @@ fn transfer_leaves_the_leader_alone_if_a_replica_has_just_died() {
 #[test]
 fn drain_moves_a_leader_by_an_alias_and_names_the_locks() {
     let member = Single::start(&[]);
-    let endpoints = json!([{"host": "192.0.2.7", "port": 80}]);
-    let web = json!({
-        "service": "web", "id": "1", "machine": "node-7", "incarnation": 1, "ttl_s": 600, "endpoints": endpoints
-    });
-    let request = json!({"registration": web, "health": "HEALTH_PASSING"});
-    post(member.server.launch.client_port, "/v1/registry/register", &request.to_string());
+    register_at_an_address(&member, "node-7");
     let _lock = start(&member, "lock nightly -- sleep 600");
     let _a = stand(&member, "a", &["--value", "192.0.2.7:5432", "--label=host=pod-a"]);
     wait_for_leader(&member, "a");
@@ -155,4 +160,31 @@ fn restore_and_why_name_the_step_that_a_declining_replica_needs() {
     member.ok(&format!("snapshot save {backup}"));
     let restored = printed(&crate::fixture::tenure(&["snapshot", "restore", &backup, "--data-dir", &data]));
     assert!(restored.contains("elections db may have gone back"), "{restored}");
+}
+
+#[test]
+fn moves_fail_while_the_successor_has_not_passed_its_check() {
+    let member = Single::start(&[]);
+    let dir = tempfile::tempdir().unwrap();
+    let ready = dir.path().join("ready");
+    let _a = candidates(&member, ["a"], &[]);
+    let _b = stand(&member, "b", &[&format!("--check=exec:test -e {}", ready.display())]);
+    until("b stands", || election(&member)["candidates"][0] == "b");
+
+    let (code, stderr) = member.err("transfer db --to b --deadline 5s");
+    assert!(code == 1 && stderr.contains("the new leader b is not ready yet"), "{stderr}");
+
+    std::fs::write(ready, "").unwrap();
+    member.ok("transfer db --to b");
+}
+
+#[test]
+fn drain_of_an_address_moves_a_leader_that_only_names_its_machine() {
+    let member = Single::start(&[]);
+    register_at_an_address(&member, "host-a");
+    let _candidates = candidates(&member, ["a", "b"], &[]);
+
+    let output = member.ok("drain --host 192.0.2.7 --keep --wait --deadline 1s");
+    assert!(output.contains("moved db to b"), "{output}");
+    assert!(member.ok("undrain --host host-a").contains("ended the kept drain"));
 }

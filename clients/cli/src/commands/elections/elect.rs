@@ -236,6 +236,11 @@ impl Elect {
             progress.is_elected.set(true);
             let result = self.lead(&term, check, progress).await;
             let mut ending = progress.ending(&result);
+            // Only a check or a value shows that the command is a server, and not a script with a leftover.
+            let is_server = check.is_some() || !self.value.is_empty();
+            if let Some(note) = crate::child::daemon_failure().filter(|_| is_server && ending.is_none()) {
+                ending = Some(Ending::Failed(note.to_owned()));
+            }
             progress.exit_code.set(Some(result));
             if progress.is_handing_over.get() && !progress.is_stopping.get() && has_no_successor(&term).await
             {

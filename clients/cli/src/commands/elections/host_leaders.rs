@@ -9,7 +9,7 @@ use tenure_proto::tenure::v1::list_elections_response::{Election, Placement};
 use tenure_proto::tenure::v1::transfer_event::{Phase, Reason};
 use tokio::time::Instant;
 
-use super::transfer::{Course, new_id};
+use super::transfer::{Course, new_id, wait_for_start};
 use crate::failure::Failure;
 use crate::output::{escape, print_line, warn};
 use crate::{labels, pages};
@@ -57,6 +57,11 @@ impl HostElections {
         self.elections.is_empty()
     }
 
+    /// Returns all names and addresses that the host's candidates give for it.
+    pub fn known_names(&self) -> impl Iterator<Item = &String> {
+        self.elections.iter().flat_map(|election| &election.placements).flat_map(|placement| &placement.hosts)
+    }
+
     /// Returns the names of the elections that the host leads.
     pub fn led(&self) -> Vec<&str> {
         self.having(|placement| placement.leads).map(|election| election.name.as_str()).collect()
@@ -88,7 +93,7 @@ impl HostElections {
     async fn leave_one(&self, client: &Client, name: &str, waits: bool) -> Result<bool, Failure> {
         let give_up = Instant::now() + REPEAT_FOR;
         loop {
-            let setback = match self.attempt(client, name).await {
+            let setback = match self.attempt(client, name, waits.then_some(give_up)).await {
                 Ok(None) => return Ok(true),
                 Ok(Some(setback)) => setback,
                 Err(failure) if failure.had_no_response() => return Err(failure),
@@ -103,7 +108,13 @@ impl HostElections {
         }
     }
 
-    async fn attempt(&self, client: &Client, name: &str) -> Result<Option<Setback>, Failure> {
+    /// Tries once to move the leader. With `ready_by`, the leader elsewhere must also have started its work.
+    async fn attempt(
+        &self,
+        client: &Client,
+        name: &str,
+        ready_by: Option<Instant>,
+    ) -> Result<Option<Setback>, Failure> {
         let request = TransferRequest {
             name: name.to_owned(),
             transfer_id: new_id(),
@@ -126,6 +137,9 @@ impl HostElections {
                             course.target(),
                             event.epoch
                         )))?;
+                    }
+                    if let Some(deadline) = ready_by {
+                        wait_for_start(client, name, event.epoch, deadline).await?;
                     }
                     return Ok(None);
                 }

@@ -6,7 +6,9 @@ use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use tenure_client::proto::tenure::v1::transfer_event::{Phase, Reason};
 use tenure_client::proto::tenure::v1::{ElectionTerm, TransferEvent, TransferRequest};
-use tenure_client::whole_seconds;
+use tenure_client::{Client, whole_seconds};
+use tenure_recipes::election::is_starting;
+use tokio::time::Instant;
 
 use crate::commands::inspection::queries;
 use crate::commands::revocation::announce_confirmation_wait;
@@ -22,7 +24,8 @@ transfer fails and the leader stays. Without --to, the best undrained candidate 
 
 Then requests a handover from the leader. The old term ends and the new one starts in the same revision.
 A leader that misses the deadline keeps its leadership, unless --force is set: it is then deposed,
-and the successor waits for the deposed leader to stop, for at most one session TTL.
+and the successor waits for the deposed leader to stop, for at most one session TTL. A successor
+that has a check must also pass it within the deadline.
 
 With a quorum, the election is vacant until the final ranks are reported. If the target's is not the
 greatest, or misses the deadline, the best candidate leads and the transfer fails.
@@ -32,6 +35,9 @@ Examples:
   tenure transfer db/main --to n2 --deadline 60s --force
   tenure transfer db/main --to n3 --accept-loss";
 
+/// Interval at which a successor that is starting is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Transfer {
@@ -40,7 +46,7 @@ pub struct Transfer {
     /// ID of the candidate that should become the leader [default: the best that answers]
     #[arg(long, value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
     to: Option<String>,
-    /// Time limit for the questions and the handover
+    /// Time limit for the questions, the handover and the successor's start
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = duration::parse)]
     deadline: Duration,
     /// Depose the leader if it misses the deadline
@@ -95,6 +101,7 @@ impl Transfer {
             ..TransferRequest::default()
         };
 
+        let mut deadline = Instant::now() + self.deadline;
         let mut course = Course::new(&request);
         let mut events = client.admin().transfer(request);
         loop {
@@ -112,11 +119,16 @@ impl Transfer {
                         announce_confirmation_wait(&client, leader.session_id).await;
                     }
                 }
-                Phase::Committed => return print_line(&format!("{to} leads, epoch {epoch}")),
-                Phase::Forced => {
-                    return print_line(&format!(
-                        "{to} leads, epoch {epoch}, after the old leader was deposed or lost"
-                    ));
+                phase @ (Phase::Committed | Phase::Forced) => {
+                    let is_forced = phase == Phase::Forced;
+                    if is_forced {
+                        // The former leader may have used up the deadline.
+                        deadline = Instant::now() + self.deadline;
+                    }
+
+                    let cause = if is_forced { ", after the old leader was deposed or lost" } else { "" };
+                    print_line(&format!("{to} leads, epoch {epoch}{cause}"))?;
+                    return wait_for_start(&client, &self.name, epoch, deadline).await;
                 }
                 Phase::Aborted => return Err(Failure::failed(course.explain(&event))),
                 Phase::Progress if !course.is_requested => {
@@ -125,6 +137,32 @@ impl Transfer {
                 Phase::Progress | Phase::Unspecified => {}
             }
         }
+    }
+}
+
+/// Waits until the leader of `epoch` has announced that its work has started, if it does that.
+pub(super) async fn wait_for_start(
+    client: &Client,
+    name: &str,
+    epoch: i64,
+    deadline: Instant,
+) -> Result<(), Failure> {
+    loop {
+        let state = client.election(name).leader().await?;
+        let term = state.term.unwrap_or_default();
+        let obstacle = match is_starting(&term) {
+            _ if term.epoch == epoch && term.failed => "has failed",
+            false => return Ok(()),
+            true if state.vacant => "has ended its term before it was ready",
+            true if Instant::now() >= deadline => "is not ready yet",
+            true => {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                continue;
+            }
+        };
+
+        let id = term.leader.map(|leader| leader.id).unwrap_or_default();
+        return Err(Failure::failed(format!("the new leader {id} {obstacle}; see `tenure why {name}`")));
     }
 }
 

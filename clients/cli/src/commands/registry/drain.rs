@@ -28,7 +28,7 @@ With --keep, the host itself stays drained: new instances start drained, and its
 if no other can. Unless a service is named, that needs the role tenure:operator and the permission to
 write all services and elections.
 
---wait returns when the host leads nothing, and its instances have had 8s or an explicit --deadline
+--wait returns when ready leaders elsewhere have taken over, and the instances have had 8s or an explicit --deadline
 to finish their requests. It names the locks and runs that are still held there. A leader gets 30s to
 hand over, or a longer --deadline.
 

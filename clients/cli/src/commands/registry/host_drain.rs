@@ -39,7 +39,9 @@ pub(super) struct HostDrain {
 impl HostDrain {
     pub async fn run(self) -> Result<(), Failure> {
         let (mut found, mut others) = self.selection.find(&self.client, &self.host).await?;
-        let names = self.names(&found, &others);
+        let mut names = self.names(&found, &others);
+        names.extend(self.machine_name(&found, &others).await);
+        names.truncate(NAMES_MAX);
         let mut elections = self.read_elections(&names).await?;
         if found.is_empty() && elections.as_ref().is_none_or(HostElections::is_empty) {
             self.check_unknown_host(&names).await?;
@@ -86,8 +88,23 @@ impl HostDrain {
                 names.push(address.clone());
             }
         }
-        names.truncate(NAMES_MAX);
         names
+    }
+
+    /// Returns the name of the machine, if the host is given by the only address that is known of that.
+    /// Candidates without a value have no other sign of their host.
+    async fn machine_name(&self, found: &[Placed], others: &[Placed]) -> Option<String> {
+        let mut machines = found
+            .iter()
+            .filter(|one| !one.registration.machine.is_empty())
+            .filter_map(|one| one.names.first());
+        let name = machines.next().filter(|name| self.with_leaders && **name != self.host)?;
+        if machines.any(|other| other != name) || others.iter().any(|other| other.names.contains(name)) {
+            return None;
+        }
+
+        let elections = HostElections::read(&self.client, std::slice::from_ref(name)).await.ok()?;
+        elections.known_names().all(|known| [name, &self.host].contains(&known)).then(|| name.clone())
     }
 
     /// Returns the host's elections, or `None` if they are left alone. `--wait` fails if it cannot see them.

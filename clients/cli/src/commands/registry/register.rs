@@ -138,8 +138,13 @@ impl Register {
 
         let result = self.keep_registered(keeper, &instances, first).await;
         let leave = async {
-            if let Ok(code @ 1..) = result {
-                let _ = tokio::time::timeout(WITHDRAW_TIMEOUT, instances.report_failure(code)).await;
+            let failure = match result {
+                Ok(0) => crate::child::daemon_failure().map(str::to_owned),
+                Ok(code) => Some(format!("the command exited with code {code}")),
+                Err(_) => None,
+            };
+            if let Some(note) = failure {
+                let _ = tokio::time::timeout(WITHDRAW_TIMEOUT, instances.report_failure(&note)).await;
             }
             if matches!(result, Ok(0)) && crate::child::has_ended_unaided() {
                 instances.finish(|_| true);

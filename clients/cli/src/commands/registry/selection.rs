@@ -7,7 +7,7 @@ use clap::builder::NonEmptyStringValueParser;
 use tenure_client::{Client, Error};
 use tenure_proto::registry::normalize_host;
 use tenure_proto::tenure::v1::set_instance_request::Change;
-use tenure_proto::tenure::v1::{Registration, SetHostDrainRequest, SetInstanceRequest};
+use tenure_proto::tenure::v1::{HostDrain, Registration, SetHostDrainRequest, SetInstanceRequest};
 use tonic::Code;
 
 use super::instance::{apply_change, update_instance};
@@ -44,13 +44,14 @@ impl Selection {
         };
         let client = endpoints.client()?;
 
-        let mut kept =
+        let all_kept =
             kept_drains(&client, self.service.clone()).await.map_err(|error| self.explain(error))?;
-        kept.retain(|drain| drain.host == host);
+        let (kept, of_others): (Vec<_>, Vec<_>) =
+            all_kept.into_iter().partition(|drain| drain.host == host || drain.aliases.contains(&host));
         let was_kept = !kept.is_empty();
-        for service in kept.into_iter().map(|drain| drain.service) {
-            let request =
-                SetHostDrainRequest { host: host.clone(), service, undrain: true, ..Default::default() };
+        let ended: BTreeSet<String> = kept.iter().map(|drain| drain.host.clone()).collect();
+        for HostDrain { host, service, .. } in kept {
+            let request = SetHostDrainRequest { host, service, undrain: true, ..Default::default() };
             client.admin().set_host_drain(request).await.map_err(|error| self.explain(error))?;
         }
         if was_kept {
@@ -59,21 +60,42 @@ impl Selection {
 
         let (found, _) = self.find(&client, &host).await?;
         if found.is_empty() && !was_kept {
-            // A drain that was not kept has only moved the host's leaders.
-            let elections = HostElections::read(&client, std::slice::from_ref(&host)).await;
-            if self.service.is_some() || elections.ok().is_none_or(|found| found.is_empty()) {
-                return Err(Failure::failed(not_found(&host)));
-            }
+            return self.explain_idle_undrain(&client, &host, &of_others).await;
         }
 
         // A drain can be kept under another name of the host, or for more services than were named.
-        let is_ended = |name: &str| name == host && (was_kept || self.service.is_none());
+        let is_ended = |name: &str| ended.contains(name) || name == host && self.service.is_none();
         let remaining: BTreeSet<&str> =
             found.iter().filter_map(drained_host).filter(|name| !is_ended(name)).collect();
         for name in remaining {
             warn(&format!("instances that restart are drained again, until `tenure undrain --host {name}`"));
         }
         update_all(&client, &host, &found, |_| Change::Undrain(true), "undrained", force).await
+    }
+
+    /// Handles a host without instances and without a kept drain of its own. `kept` has all other drains.
+    async fn explain_idle_undrain(
+        &self,
+        client: &Client,
+        host: &str,
+        kept: &[HostDrain],
+    ) -> Result<(), Failure> {
+        let elections = HostElections::read(client, &[host.to_owned()]).await.ok();
+        let Some(elections) = elections.filter(|found| self.service.is_none() && !found.is_empty()) else {
+            return Err(Failure::failed(format!(
+                "{}. A drained instance that is away returns drained: repeat this command then, or run `tenure \
+                 undrain SERVICE ID` now",
+                not_found(host)
+            )));
+        };
+
+        match kept.iter().find(|drain| elections.known_names().any(|name| *name == drain.host)) {
+            Some(HostDrain { host: other, .. }) => {
+                Err(Failure::failed(format!("{host} stays drained until `tenure undrain --host {other}`")))
+            }
+            // A drain that was not kept has only moved the host's leaders.
+            None => Ok(()),
+        }
     }
 
     pub(super) async fn update_one(

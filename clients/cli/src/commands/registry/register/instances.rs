@@ -110,12 +110,10 @@ impl Instances {
 
     /// Makes the instances critical, so that the registry takes their departure for a failure. Those
     /// that a signal has already withdrawn were stopped on purpose.
-    pub async fn report_failure(&self, exit_code: u8) {
+    pub async fn report_failure(&self, note: &str) {
         let entries = self.entries.borrow().clone();
         let reports = entries.values().filter(|entry| entry.state != State::Leaving).map(|entry| {
-            entry
-                .registered
-                .set_health(Health::Critical, format!("the command exited with code {exit_code}"));
+            entry.registered.set_health(Health::Critical, note.to_owned());
             // Unlike a heartbeat, an update is not damped.
             entry.registered.update(|_| {})
         });
