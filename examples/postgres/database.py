@@ -181,9 +181,10 @@ class Database:
     def create_slot(self, primary: str) -> None:
         """Create this node's slot at a primary, unless it exists and still has its WAL."""
         own = f"FROM pg_replication_slots WHERE slot_name = '{self.slot}'"
-        drop = f"SELECT count(pg_drop_replication_slot(slot_name)) {own} AND wal_status = 'lost' AND NOT active"
-        create = f"SELECT count(pg_create_physical_replication_slot('{self.slot}')) WHERE NOT EXISTS (SELECT {own})"
-        self.server.query(f"{drop}; {create}", conninfo(primary))
+        lost = f"{own} AND wal_status = 'lost' AND NOT active"
+        drop = f"SELECT count(pg_drop_replication_slot(slot_name)) {lost}"
+        create = f"SELECT count(pg_create_physical_replication_slot('{self.slot}'))"
+        self.server.query(f"{drop}; {create} WHERE NOT EXISTS (SELECT {own})", conninfo(primary))
 
     def is_slot_taken(self, primary: str) -> bool:
         """Return whether a primary still has a sender for this node, which keeps a new one from starting."""

@@ -240,7 +240,8 @@ class Node:
         if current < known:
             raise self.decline(
                 f"the election is at epoch {current}, but this node has seen epoch {known}; run"
-                f" `tenure policy election {ELECTION} --after-epoch {known}`, with the greatest epoch of any node"
+                f" `tenure policy election {ELECTION} --after-epoch {known}`, with the greatest epoch of"
+                " any node"
             )
 
     def decline(self, reason: str) -> tenure.Decline:

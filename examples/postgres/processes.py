@@ -69,8 +69,14 @@ class Server:
 
     def configure(self, primary: str = "", slot: str = "", standbys: str = "nobody") -> None:
         """Set the primary and the slot to stream from, and the standbys that a commit waits for."""
-        settings = {"primary_conninfo": primary, "primary_slot_name": slot, "synchronous_standby_names": standbys}
-        self.write("data/postgresql.auto.conf", "".join(f"{name} = '{text}'\n" for name, text in settings.items()))
+        settings = {
+            "primary_conninfo": primary,
+            "primary_slot_name": slot,
+            "synchronous_standby_names": standbys,
+        }
+        self.write(
+            "data/postgresql.auto.conf", "".join(f"{name} = '{text}'\n" for name, text in settings.items())
+        )
         self.reload()
 
     def admit_clients(self, admits: bool) -> None:

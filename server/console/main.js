@@ -260,7 +260,7 @@ function reopen(next) {
 /**
  * Follows the member's statement of who the user is and what it may do.
  *
- * @param {{user?: string, permissions?: import("./lib/permissions.js").Permission[], refusal?: string}} caller
+ * @param {{user?: string, permissions?: import("./lib/permissions.js").Permission[], operator?: boolean, refusal?: string}} caller
  */
 function identify(caller) {
   const { user = "", refusal } = caller;

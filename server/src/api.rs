@@ -182,7 +182,7 @@ fn services(
     }
     Services::new([
         entry!(KvServer, kv),
-        entry!(WatchServer, watch::WatchService::new(headers(), node)),
+        entry!(WatchServer, watch::WatchService::new(headers(), node, pipeline.metrics.clone())),
         entry!(LeaseServer, leases),
         entry!(LocksServer, locks),
         entry!(SessionsServer, sessions),
@@ -198,7 +198,7 @@ fn services(
         entry!(AuthServer, auth),
         entry!(KeysServer, keys::KeysService { headers: headers(), store: store() }),
         entry!(HistoryServer, history::HistoryService { headers: headers(), store: store() }),
-        entry!(ProblemsServer, problems::ProblemsService::new(headers(), store(), node, problems)),
+        entry!(ProblemsServer, problems::ProblemsService::new(pipeline, store(), node, problems)),
         entry!(RevisionsServer, revisions),
         // For generic gRPC tools.
         ServiceEntry::new(HealthServer::new(health::HealthService::new(node, stopping()))),

@@ -5,11 +5,13 @@
 //! | file       | content                                                   |
 //! |------------|-----------------------------------------------------------|
 //! | `client`   | the connection that memory is charged to                  |
+//! | `costly`   | the queue of writes that are costly to apply              |
 //! | `requests` | the budget for requests                                   |
 //! | `ledger`   | what responses have reserved, and the order of those that wait |
 //! | `stalls`   | takes memory back from clients that do not read           |
 
 mod client;
+mod costly;
 mod ledger;
 mod requests;
 mod stalls;
@@ -26,6 +28,7 @@ use tokio::sync::oneshot;
 use crate::metrics::Responses;
 use crate::runtime::offload;
 pub use client::Client;
+pub use costly::CostlyWrites;
 use ledger::{Ledger, Ticket};
 pub use requests::{Charge, Exhausted, RequestBudget};
 

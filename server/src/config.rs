@@ -195,8 +195,10 @@ pub struct Config {
     pub warning_unary_request_duration: Duration,
     pub job_metrics: JobMetrics,
     pub temporary_names: Vec<String>,
-    /// Size of the cache for the newest values of keys; 0 disables it.
-    pub value_cache_bytes: u64,
+    /// The memory that this member may use. `None`: that of its machine or container.
+    pub memory_bytes: Option<u64>,
+    /// Size of the cache for the newest values of keys; 0 disables it. `None`: follows the memory.
+    pub value_cache_bytes: Option<u64>,
     /// Keep all memory from being swapped out.
     pub memory_locked: bool,
     /// Number of threads that serve requests, 1 to 256. `None`: follows the number of cores.

@@ -10,6 +10,7 @@
 //! |-------------|---------------------------------------------------------------|
 //! | `registry`  | all metrics by name, and the page for Prometheus              |
 //! | `grpc`      | RPCs: started, finished by code, messages, duration           |
+//! | `callers`   | the clients that cause load, for logs and for `root`          |
 //! | `disk`      | writes of the log and the store                               |
 //! | `consensus` | leaders, applied entries, responses of other members          |
 //! | `changes`   | changes of keys, and the events that they stand for           |
@@ -23,6 +24,7 @@
 //! | `slow`      | limits the log lines about slow operations                    |
 
 mod backups;
+mod callers;
 mod changes;
 mod consensus;
 mod disk;
@@ -45,6 +47,7 @@ use std::time::{Duration, Instant};
 pub use ::metrics::{Counter, Gauge, Histogram};
 
 pub use backups::Backups;
+pub use callers::{Callers, Origin};
 pub use changes::Changes;
 pub use consensus::{Apply, Leaders, Peer, PeerFamily};
 pub use disk::Disk;

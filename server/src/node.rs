@@ -16,6 +16,7 @@
 //! | `compactor` | revision samples | timer | compaction proposals, ages | 256 samples | thins them out |
 //! | `compactor`, for internal keys | | timer | compaction proposals | one at a time | next check |
 //! | `quota` | | timer, apply | clearing of NOSPACE, compaction proposals | one at a time | writes wait |
+//! | `quota/memory` | | timer | this member's figures of memory | one at a time | next check |
 //! | `watches` | unmatched changes | apply, timer | woken streams, progress | 256 changes | apply waits |
 //! | `reclaimer` | | timer, the size of the store's files | a copy of the store | one at a time | waits |
 //! | `corruption_check` | verified revisions | timer, members' checksums | the CORRUPT alarm | one at a time | next interval |
@@ -95,7 +96,7 @@ pub use reader::{Read, Reader};
 pub use reclaimer::{Reclaimer, warn_of_small_disk};
 pub use recorder::{Class as EventClass, Recorder};
 pub use sweeper::{Pace, Sweeper};
-pub use watches::{Next, WatchStream, Watches};
+pub use watches::{Next, WatchClass, WatchStream, Watches};
 pub use writer::{Limits, Writer, Written};
 
 use crate::metrics::Meters;
@@ -111,7 +112,7 @@ use compactor::{Compactor, internal_bytes_max};
 use corruption_check::CorruptionCheck;
 use forwarding::{PendingProposals, RemoteReadIndex};
 use listeners::ApplyListeners;
-use quota::WhenFull;
+use quota::{MemoryPublisher, WhenFull};
 use reconciler::{Recipe, Recipes, Reconciler};
 use token_clock::TokenClock;
 use write_queues::WriteQueues;
@@ -148,6 +149,9 @@ pub struct Settings {
     pub request_bytes_max: usize,
     /// `None` means no limit.
     pub quota_bytes_max: Option<u64>,
+    /// The memory for keys, their history and leases, and that for each [`WatchClass`], in bytes.
+    pub data_memory_bytes: u64,
+    pub watch_memory_bytes: usize,
     pub retention: Retention,
     pub compact_when_full: bool,
     pub event_history: bool,
@@ -292,7 +296,7 @@ impl Node {
             view: view.clone(),
             writer: writer.clone(),
             consensus: consensus.clone(),
-            internal_bytes_max: internal_bytes_max(settings.quota_bytes_max),
+            internal_bytes_max: internal_bytes_max(settings.quota_bytes_max, settings.data_memory_bytes),
             duties: settings.meters.duties.clone(),
         };
         let members =
@@ -303,7 +307,7 @@ impl Node {
             write_queues: WriteQueues::new(clock.clone()),
             members,
             levels: Levels::new(view.clone(), peers.clone(), settings.feature_level_max),
-            quota: new_quota(&settings, &compactor, &sweeper),
+            quota: new_quota(&settings, &compactor, &sweeper, &clock),
             reader: Reader::new(view.clone(), read_index.clone()),
             meters: settings.meters.clone(),
             reclaimer: Reclaimer::new(view.clone(), sweeper.clone(), settings.meters.clone()),
@@ -365,7 +369,7 @@ impl Node {
 
         tasks.spawn(compactor.clone().limit_internal_history());
         tasks.spawn(compactor.run(settings.retention, self.read_index.clone(), self.clock.clone()));
-        tasks.spawn(quota.clone().run());
+        tasks.spawn(quota.clone().run(peers.clone()));
         tasks.spawn(watches.clone().run(settings.watch_progress_interval));
 
         let corruption_check = CorruptionCheck {
@@ -385,7 +389,19 @@ impl Node {
             read_index: self.read_index.clone(),
         };
         tasks.spawn(raiser.run());
-        tasks.spawn(publish(writer.clone(), settings));
+
+        let member = MemberPublish {
+            id: settings.member.0,
+            name: settings.name,
+            client_urls: settings.client_urls,
+            memory: None,
+        };
+        let read_index = self.read_index.clone();
+        tasks.spawn(
+            MemoryPublisher { quota: quota.clone(), consensus: consensus.clone(), read_index }
+                .run(member.clone()),
+        );
+        tasks.spawn(publish(writer.clone(), member));
     }
 
     /// Returns the gRPC services to serve to peers: the node's own, plus `extra_services`.
@@ -410,13 +426,26 @@ impl Node {
         Services::new(services.into_iter().chain(extra_services))
     }
 
-    /// Returns the store on which this member runs recipes such as locks and elections.
+    /// Returns the store on which this member's own tasks run recipes. No limit of clients applies to it.
     pub fn local_store(&self) -> LocalStore {
+        let serves_clients = false;
+        self.new_store(serves_clients)
+    }
+
+    /// Returns the store on which this member runs recipes, such as locks and elections, for clients.
+    pub fn store_for_clients(&self) -> LocalStore {
+        let serves_clients = true;
+        self.new_store(serves_clients)
+    }
+
+    fn new_store(&self, serves_clients: bool) -> LocalStore {
+        let writer = if serves_clients { self.writer.clone() } else { self.writer.without_limit() };
         LocalStore::new(Arc::new(Handles {
+            serves_clients,
             view: self.view.clone(),
             reader: self.reader.clone(),
-            writer: self.writer.clone(),
-            leases: self.leases.clone(),
+            leases: self.leases.with_writer(writer.clone()),
+            writer,
             watches: self.watches.clone(),
             quota: self.quota.clone(),
             leadership: self.consensus.leadership(),
@@ -492,15 +521,23 @@ fn raft_options(settings: &Settings) -> raft::Options {
     }
 }
 
-fn new_quota(settings: &Settings, compactor: &Compactor, sweeper: &Sweeper) -> Quota {
+fn new_quota(settings: &Settings, compactor: &Compactor, sweeper: &Sweeper, clock: &Arc<dyn Clock>) -> Quota {
+    let Settings { member, quota_bytes_max: bytes_max, data_memory_bytes, retention, .. } = *settings;
     let meters = &settings.meters.quota;
     meters.compacts_when_full.set(u8::from(settings.compact_when_full));
 
-    let bytes_max = settings.quota_bytes_max;
-    let when_full = bytes_max
-        .filter(|_| settings.compact_when_full)
-        .map(|bytes| WhenFull::new(compactor.clone(), sweeper.clone(), bytes, meters.compactions.clone()));
-    Quota::new(compactor.view.clone(), compactor.writer.clone(), settings.member.0, bytes_max, when_full)
+    let when_full = settings.compact_when_full.then(|| {
+        let compactions = meters.compactions.clone();
+        WhenFull::new(compactor.clone(), sweeper.clone(), bytes_max, retention, clock.clone(), compactions)
+    });
+    Quota::new(
+        compactor.view.clone(),
+        compactor.writer.clone(),
+        member.0,
+        bytes_max,
+        data_memory_bytes,
+        when_full,
+    )
 }
 
 fn new_token_clock(settings: &Settings, compactor: &Compactor, members: &Members) -> Arc<TokenClock> {
@@ -540,13 +577,7 @@ fn min_ttl_s(election: Duration) -> i64 {
 }
 
 /// Publishes this member's name and client URLs to the cluster, once per start.
-async fn publish(writer: Writer, settings: Settings) {
-    let publish = MemberPublish {
-        id: settings.member.0,
-        name: settings.name.clone(),
-        client_urls: settings.client_urls.clone(),
-    };
-
+async fn publish(writer: Writer, publish: MemberPublish) {
     loop {
         let command = leases::command(Operation::MemberPublish(publish.clone()));
         let Err(error) = writer.write_internal(command).await else { return };

@@ -6,6 +6,7 @@ mod aliases;
 mod cached;
 mod facts;
 mod jobs;
+mod load;
 mod members;
 mod observer;
 mod protection;
@@ -41,6 +42,7 @@ use aliases::Aliases;
 use facts::FactMetrics;
 pub use facts::{CertificateMetrics, HAS_LEADER};
 use jobs::{JobMetrics, Jobs};
+use load::Load;
 use members::{Findings, MemberChecks};
 use observer::Observer;
 use scan::Pace;
@@ -156,6 +158,10 @@ impl Problems {
     /// Returns the names of the responding members whose DNS would lose all names under authentication.
     pub async fn members_with_unlisted_names(&self) -> Vec<String> {
         self.members.with_unlisted_names().await
+    }
+
+    pub fn load(&self) -> &Load {
+        &self.members.observer.load
     }
 
     /// Returns this member's status, from memory.

@@ -100,6 +100,12 @@ pub fn hints(status: &Status) -> [(&'static str, &str); 2] {
     })
 }
 
+/// Returns whether a limit has caused an error: overload, a full store or a full queue.
+pub fn is_of_limit(status: &Status) -> bool {
+    let [(_, retry), _] = hints(status);
+    status.code() == Code::ResourceExhausted || retry == ErrorKind::Busy.hints().0
+}
+
 /// Copies the hints of an error to the headers of an HTTP response.
 pub fn copy_hints(status: &Status, headers: &mut HeaderMap) {
     let to_header = |(name, value)| Some((HeaderName::from_static(name), HeaderValue::from_str(value).ok()?));

@@ -92,7 +92,7 @@ fn defaults_match_etcd() {
     assert_eq!(config.watch_progress_notify_interval, Duration::from_mins(10));
     assert_eq!(config.warning_apply_duration, Duration::from_millis(100));
     assert_eq!(config.warning_unary_request_duration, Duration::from_millis(300));
-    assert_eq!((config.value_cache_bytes, config.runtime_threads), (128 << 20, None));
+    assert_eq!((config.value_cache_bytes, config.runtime_threads), (None, None));
     assert!(!config.memory_locked && !config.listen.reuse_port && config.http.gateway);
     assert_eq!((config.http.origins, config.http.hosts), (Origins::SameOrigin, Hosts::Listed(Vec::new())));
     assert_eq!((config.log.format, &config.log.outputs), (Format::Json, &vec![Output::Stderr]));
@@ -151,7 +151,7 @@ fn sizes_and_durations_accept_units() {
                       --grpc-keepalive-interval 0 --grpc-keepalive-timeout 0s --snapshot-count 0");
 
     assert_eq!(config.limits.quota_bytes, Some(8 << 30));
-    assert_eq!((config.limits.request_bytes_max, config.value_cache_bytes), (10_000_000, 0));
+    assert_eq!((config.limits.request_bytes_max, config.value_cache_bytes), (10_000_000, Some(0)));
     assert_eq!(config.raft.log_segment_bytes, 128 << 20);
     assert_eq!(config.raft.heartbeat_interval, Duration::from_millis(200));
     assert_eq!(config.raft.election_timeout, Duration::from_secs(2));

@@ -241,7 +241,9 @@ def stop_tenure(deployment: Deployment, writers: Writers, primary: Postgres) -> 
 def stall_during_outage(deployment: Deployment, writers: Writers, primary: Postgres) -> float:
     """Stall both standbys while Tenure is down. Commits must resume. Returns the time that they take."""
     epoch = deployment.election.leader().epoch
-    receivers = [psutil.Process(*one.select("SELECT pid FROM pg_stat_wal_receiver")) for one in deployment.standbys()]
+    receivers = [
+        psutil.Process(*one.select("SELECT pid FROM pg_stat_wal_receiver")) for one in deployment.standbys()
+    ]
     deployment.members.close()
     send_signal(receivers, signal.SIGSTOP)
     wait_for("the primary to refuse clients", primary.refuses_clients)
@@ -258,7 +260,7 @@ def stall_during_outage(deployment: Deployment, writers: Writers, primary: Postg
 
 
 def patch_hosts(deployment: Deployment, writers: Writers, _primary: Postgres) -> float:
-    """Drain, restart and undrain each host. No error may be reported. Returns the longest pause of commits."""
+    """Drain, restart and undrain each host without a reported error. Return the longest pause of commits."""
     began = time.monotonic()
     errors = []
     is_done = threading.Event()

@@ -117,7 +117,9 @@ impl<P: Primitives> Call<'_, P> {
 
                 let holder: LockHolder = decode(&barrier)?;
                 if !request.skip_delay {
-                    revocation::start_timers(primitives, holder.session()).await?;
+                    if self.starts_timers {
+                        revocation::start_timers(primitives, holder.session()).await?;
+                    }
                     return Ok(Some(revision));
                 }
                 self.plan_skip_delay(&mut plan, &barrier, holder).await?;

@@ -40,6 +40,7 @@ export function hostsOf({ services = [], locks = [], elections = [], drains = []
   /** @type {Map<string, Host>} */
   const hosts = new Map();
   const named = (/** @type {string} */ name, isAlias = false) => {
+    /** @type {Host} */
     const host = hosts.get(name) ?? { name, isAlias, instances: [], drains: [], locks: [], terms: [], elections: new Map(), lostTerms: [] };
     host.isAlias &&= isAlias;
     hosts.set(name, host);

@@ -44,7 +44,7 @@ pub fn machine(store: &Store, record_bytes_max: usize) -> Result<Machine, Fatal>
         }
         load.record(record_id, bytes)?;
         if count.is_multiple_of(PROGRESS_RECORDS) {
-            tracing::info!(records = count, "still loading the store");
+            tracing::info!(records = count, memory_bytes = load.memory_bytes(), "still loading the store");
         }
     }
 

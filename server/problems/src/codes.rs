@@ -151,6 +151,16 @@ codes! {
     LowSpace "low-space" Warning Cluster
         "delete keys and run `tenure compact REVISION`, remove any --compact-when-full=false, or \
          raise --quota-backend-bytes";
+    LowMemory "low-memory" Warning Cluster
+        "stop the client that adds the data, which the log names, and `tenure doctor` for root; then run `tenure \
+         del PREFIX --prefix`, or end its leases, its instances or, by `tenure kill --skip-delay`, its sessions. With --compact-when-full=false, also run `tenure \
+         compact REVISION` with the revision in `tenure endpoint status`. Or give the members more memory";
+    SmallMember "small-member" Warning Member
+        "give it as much memory as the others, or set their --memory-bytes to its memory";
+    WatchesExhausted "watches-exhausted" Warning Member
+        "restart the client that its log names in \"has the most watchers\", or give it more memory";
+    RetentionCut "retention-cut" Warning Cluster
+        "write less, shorten --auto-compaction-retention, or raise --quota-backend-bytes or the members' memory";
     LowDiskSpace "low-disk-space" Warning Member
         "delete old backups and lower --keep, or enlarge the disk; a member stops when its disk is full";
     UnreclaimedSpace "unreclaimed-space" Warning Member

@@ -8,7 +8,9 @@ mod elections;
 mod forecast;
 mod locks;
 pub mod members;
+mod memory;
 mod misdirected;
+pub mod prefixes;
 mod refusals;
 mod services;
 

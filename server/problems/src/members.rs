@@ -7,10 +7,10 @@ use tenure_proto::internal::certificate_expiry::Owner;
 use tenure_proto::internal::{CertificateExpiry, DiskSpace, MemberFacts};
 use tenure_proto::tenure::v1::ProblemLimits;
 
-use super::{Code, Problem, REPEAT_WINDOW_MS, within};
+use super::{Code, Problem, REPEAT_WINDOW_MS, memory, within};
 
-const QUOTA_WARNING_PERCENT: f64 = 80.0;
-const QUOTA_ERROR_PERCENT: f64 = 95.0;
+pub(crate) const QUOTA_WARNING_PERCENT: f64 = 80.0;
+pub(crate) const QUOTA_ERROR_PERCENT: f64 = 95.0;
 /// Free space above this fraction of a file system is never reported. It is twice the share that
 /// scheduled backups leave.
 const DISK_FREE_DIVISOR: u64 = 5;
@@ -53,10 +53,12 @@ pub struct Member {
 }
 
 /// The codes that [`examine`] decides.
-pub const CODES: [Code; 17] = [
+pub const CODES: [Code; 19] = [
     Code::Corrupt,
     Code::NoSpace,
     Code::LowSpace,
+    Code::LowMemory,
+    Code::SmallMember,
     Code::SharedNode,
     Code::EvenVoters,
     Code::MixedVersions,
@@ -81,7 +83,12 @@ pub fn examine(
     now_s: f64,
 ) -> Vec<Problem> {
     let mut problems = Vec::from_iter(alarms.iter().filter_map(|alarm| of_alarm(alarm, members)));
-    problems.extend(low_space(members));
+    let (low_space, low_memory) = (low_space(members), memory::low_memory(members));
+    if low_memory.is_some() && low_space.is_none() {
+        let alarms = problems.iter_mut().filter(|problem| problem.code == Code::NoSpace);
+        alarms.for_each(|alarm| alarm.remedy = Code::LowMemory.remedy());
+    }
+    problems.extend(low_space.into_iter().chain(low_memory));
     problems.extend(shared_nodes(members));
     problems.extend(even_voters(members));
     problems.extend(mixed_versions(members));
@@ -240,6 +247,7 @@ impl Member {
             self.foreign_cluster(),
             self.slow_disk(limits.max_fsync_us as f64 / 1e6),
             self.unreclaimed_space(),
+            memory::small_member(&self.label(), &self.facts),
             self.legacy_login(now_s),
         ];
         let certificates = self.expiring_certificates(limits.min_validity_s as f64, now_s);
@@ -345,7 +353,8 @@ impl Member {
     }
 }
 
-fn size(bytes: u64) -> String {
+/// Formats a number of bytes.
+pub fn size(bytes: u64) -> String {
     let kib = bytes as f64 / 1_024.0;
     if kib < 1_024.0 { format!("{kib:.1} KiB") } else { format!("{:.0} MiB", kib / 1_024.0) }
 }

@@ -188,10 +188,11 @@ fn simulate(seed: u64, is_declared: bool) -> Result<(), String> {
         run.stop(&ALL);
         run.start(name, &ALL)?;
         run.wait_for_term(name)?;
+        // The standby may notice the change a pause later than the leader, and then waits its own TTL.
+        run.advance(3 * TTL.as_millis() as u64);
     }
 
     // A recovery lets former holders stop before it serves. Two endpoints stay silent.
-    run.advance(TTL.as_millis() as u64);
     run.stop(&ALL);
     run.advance(TTL.as_millis() as u64);
     run.found("recovered", 0xc3, 1, if is_declared { vec![original] } else { Vec::new() });

@@ -131,7 +131,7 @@ impl Connection {
             let from = state.watches.last().map_or(0, Watch::next_revision);
             let interval = Interval::new(state.prefix, &prefix_end(state.prefix));
             let spec = WatchSpec { progress_notify: true, ..WatchSpec::new(interval, Revision(from)) };
-            let stream = handles.watches.open(None);
+            let stream = handles.watches.open(None, None);
             let Ok(created) = stream.create(&spec) else {
                 state.is_ended = true;
                 return;

@@ -25,7 +25,8 @@ use tonic::{Code, Status};
 
 use crate::budget::{Charge, Client};
 use crate::methods::{self, Method};
-use crate::metrics::{Grpc, Measurement};
+use crate::metrics::{Grpc, Measurement, Origin};
+use crate::retry;
 use crate::runtime::offload::Job;
 use crate::transport::{CallDeadline, Caller, ConnectionInfo};
 use audit::{Audit, AuditedCall};
@@ -93,20 +94,25 @@ impl Pipeline {
         method: &'static Method,
         call: C,
     ) -> Result<Started<C::Response>, Status> {
-        let measurement = self.metrics.start(method.rpc);
+        let measurement = self.metrics.start(method.rpc, call.connection().address);
+        let origin = &measurement.origin;
         let deadline = CallDeadline::of(call.metadata());
         let audit = self.audit.as_ref().map(|audit| audit.start(method, call.connection().address));
 
         let result = match &audit {
-            None => deadline.limit(pin!(self.serve(method, call, None))).await,
+            None => deadline.limit(pin!(self.serve(method, call, origin, None))).await,
             Some(audit) => {
                 // An audited call may outlive its caller, so it owns all that it needs.
-                let owned = (self.clone(), audit.clone());
-                let served = audit.watch(async move { owned.0.serve(method, call, Some(&owned.1)).await });
+                let owned = (self.clone(), origin.clone(), audit.clone());
+                let served =
+                    audit.watch(async move { owned.0.serve(method, call, &owned.1, Some(&owned.2)).await });
                 deadline.limit(served).await
             }
         };
 
+        if let Some(status) = result.as_ref().err().filter(|status| retry::is_of_limit(status)) {
+            self.metrics.callers.warn_of_limit(origin, &status.message());
+        }
         if result.is_ok() && method.rpc.signature().server_streaming {
             return Ok(Started { response: result?, measurement: Some(measurement), audit });
         }
@@ -118,6 +124,7 @@ impl Pipeline {
         &self,
         method: &'static Method,
         mut call: C,
+        origin: &Origin,
         audit: Option<&Arc<AuditedCall>>,
     ) -> Result<C::Response, Status> {
         let caller = self.authenticator.admit(method, call.metadata(), call.connection(), audit).await;
@@ -126,12 +133,16 @@ impl Pipeline {
             let _ = Box::pin(tokio::time::timeout(REFUSED_REQUEST_TIMEOUT, call.receive(audit))).await;
         }
         let mut admitted = Admitted { caller: caller?, charge: None };
+        if let Caller::User(author) = &admitted.caller {
+            origin.set_user(author);
+        }
 
         let (message, charge) = call.receive(audit).await?;
         charge.complete();
         self.preconditions.check(method, call.metadata(), &message).map_err(limits::shorten)?;
         self.limits.check_request(method, &message).await?;
-        drop(message);
+        origin.set_request(message);
+        self.metrics.callers.count(origin);
 
         // The charge covers the decoded request, which the handler holds until it responds.
         if method.request == methods::Request::Queued {

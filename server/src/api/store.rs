@@ -3,21 +3,23 @@
 
 use std::sync::Arc;
 
+use prost::Message;
 use tenure_proto::etcdserverpb::{Compare, RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{Author, Claims, Command};
 use tenure_proto::tenure::v1::{Ended, LastChangesResponse, ListHistoryRequest, ListHistoryResponse};
 use tenure_recipes::registry::Registry;
-use tenure_state::{Access, LeaseId, Machine, Refusal, Response, Revision};
+use tenure_state::{Access, Cost, LeaseId, Machine, Refusal, Response, Revision};
 use tonic::{Code, Status};
 
 use super::completion::kill_session;
 use super::pipeline::authentication;
 use super::{claims, status};
-use crate::budget::{Budget, Refused, Reservation};
+use crate::budget::{Budget, CostlyWrites, Refused, Reservation};
 use crate::node::{
-    Error, Leases, LocalStore, Node, Quota, Read, Reader, Recorder, TimeToLive, Writer, registry,
+    Error, Leases, LocalStore, Node, Quota, Read, Reader, Recorder, TimeToLive, View, Writer, registry,
 };
+use crate::raft::Unavailable;
 use crate::retry::{self, ErrorKind};
 
 /// Size of a lease for the quota, in bytes; etcd's value.
@@ -35,19 +37,23 @@ struct Handles {
     leases: Leases,
     quota: Quota,
     budget: Budget,
+    view: Arc<View>,
+    costly_writes: CostlyWrites,
 }
 
 impl ClientStore {
     pub fn new(node: &Node, budget: Budget) -> ClientStore {
         ClientStore(Arc::new(Handles {
-            store: node.local_store(),
-            registry: registry::open(node.local_store()),
+            store: node.store_for_clients(),
+            registry: registry::open(node.store_for_clients()),
             reader: node.reader.clone(),
             recorder: node.recorder.clone(),
             writer: node.writer.clone(),
             leases: node.leases.clone(),
             quota: node.quota.clone(),
             budget,
+            view: node.view.clone(),
+            costly_writes: CostlyWrites::default(),
         }))
     }
 
@@ -169,8 +175,15 @@ impl ClientStore {
         store.authorizer().check_proposal(&command).await.map_err(status::from_error)?;
         reader.check_response_size(budget, &command).await.map_err(status::from_error)?;
 
+        let turn = match Cost::of(&command).map(|cost| cost.estimate(&self.0.view.machine())) {
+            None => None,
+            // Boxed, to keep the future of every put small.
+            Some(work) => Box::pin(self.0.costly_writes.admit(work, command.encoded_len()))
+                .await
+                .map_err(|_| status::from_error(Unavailable::Busy.into()))?,
+        };
         let space = quota.reserve(&command).await.map_err(status::from_error)?;
-        let written = writer.write(*command).await.map_err(status::from_error)?;
+        let written = writer.write_in_turn(*command, turn).await.map_err(status::from_error)?;
         drop(space);
 
         let revision = written.revision;

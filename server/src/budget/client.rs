@@ -9,6 +9,7 @@ use futures::FutureExt;
 use futures::future::{AbortHandle, Abortable};
 
 use super::RequestBudget;
+use super::costly::Line;
 
 tokio::task_local! {
     static CURRENT: Client;
@@ -24,6 +25,7 @@ struct Connection {
     abort: Option<AbortHandle>,
     request_budget: Option<RequestBudget>,
     is_multiplexed: AtomicBool,
+    costly_writes: Line,
 }
 
 impl Client {
@@ -65,8 +67,12 @@ impl Client {
     }
 
     /// Returns a number that is unique while a clone of this client exists.
-    pub(super) fn id(&self) -> usize {
+    pub fn id(&self) -> usize {
         Arc::as_ptr(&self.0).addr()
+    }
+
+    pub(super) fn costly_writes(&self) -> &Line {
+        &self.0.costly_writes
     }
 
     pub fn request_budget(&self) -> Option<&RequestBudget> {

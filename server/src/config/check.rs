@@ -71,6 +71,7 @@ pub(super) fn build_config(flags: Flags, warnings: &mut Vec<String>) -> Result<C
         job_metrics: observability.job_metrics,
         temporary_names: observability.temporary_names.0,
         log,
+        memory_bytes: member.memory_bytes,
         value_cache_bytes: member.value_cache_bytes,
         memory_locked: member.memory_mlock,
         runtime_threads: member.runtime_threads.map(usize::from),

@@ -133,10 +133,15 @@ pub(super) struct MemberFlags {
     /// Maximum size of one file of the Raft log; at least twice --max-request-bytes. Not in etcd.
     #[arg(long, default_value = "64MiB", value_name = "SIZE", value_parser = parse_bytes)]
     pub log_segment_bytes: u64,
+    /// Memory that this member may use, at least 64MiB. The limits of its data, watchers and caches
+    /// follow from it. Defaults to that of the machine or container. Not in etcd.
+    #[arg(long, value_name = "SIZE", value_parser = parse_memory)]
+    pub memory_bytes: Option<u64>,
     /// Size of the cache for the latest values of keys (0: disabled). Other caches use up to 65 MiB
-    /// in addition, and shrink if this flag is below 128MiB. Not in etcd.
-    #[arg(long, default_value = "128MiB", value_name = "SIZE", value_parser = parse_bytes)]
-    pub value_cache_bytes: u64,
+    /// in addition, and shrink if this flag is below 128MiB. Defaults to a sixteenth of the memory, at
+    /// most 128MiB. Not in etcd.
+    #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
+    pub value_cache_bytes: Option<u64>,
     /// Lock all memory to prevent swapping (mlockall). Startup fails if that is not permitted.
     #[arg(long, default_value = "false", value_name = "BOOL", value_parser = parse_boolean, action = clap::ArgAction::Set)]
     pub memory_mlock: bool,
@@ -608,4 +613,10 @@ fn clap_error_reason(error: &clap::Error) -> String {
         Some(cause) => cause.to_string(),
         None => error.kind().to_string(),
     }
+}
+
+/// Parses a size of memory. A number that is too small for a member most likely lacks its unit.
+fn parse_memory(text: &str) -> Result<u64, String> {
+    let bytes = parse_bytes(text).map_err(|error| error.to_string())?;
+    Some(bytes).filter(|bytes| *bytes >= 64 << 20).ok_or_else(|| "must be at least 64MiB".to_owned())
 }

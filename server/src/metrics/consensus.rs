@@ -1,7 +1,12 @@
 //! Metrics of consensus: leaders, applied entries, and the other members' responses to heartbeats.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+
+use tenure_problems::prefixes::prefix_text;
+use tenure_proto::internal::Command;
+use tenure_proto::internal::command::Operation;
 
 use super::{Counter, Histogram, Readable, Registry, SlowLog};
 
@@ -61,6 +66,8 @@ pub struct Apply {
     entries: Histogram,
     slow: SlowLog,
     slow_count: Counter,
+    /// Total duration of all batches.
+    busy_us: AtomicU64,
 }
 
 impl Apply {
@@ -75,6 +82,7 @@ impl Apply {
             ),
             entries: registry.histogram((BATCH_ENTRIES, "Entries per applied batch."), &[]),
             slow: SlowLog::new(slow_threshold),
+            busy_us: AtomicU64::new(0),
             slow_count: registry.counter(
                 (
                     "etcd_server_slow_apply_total",
@@ -85,8 +93,20 @@ impl Apply {
         }
     }
 
-    /// Records an applied batch, and logs a rate-limited warning if it was slow.
-    pub fn record_batch(&self, entries: usize, elapsed: Duration) {
+    /// Returns the time that this member has spent on applying entries.
+    pub fn busy_time(&self) -> Duration {
+        Duration::from_micros(self.busy_us.load(Ordering::Relaxed))
+    }
+
+    /// Records an applied batch, and logs a rate-limited warning if it was slow. That names the author and
+    /// the keys of its `costliest` command.
+    pub fn record_batch(
+        &self,
+        entries: usize,
+        elapsed: Duration,
+        costliest: impl FnOnce() -> Option<Command>,
+    ) {
+        self.busy_us.fetch_add(elapsed.as_micros() as u64, Ordering::Relaxed);
         self.duration.record(elapsed);
         self.entries.record(entries as f64);
         if !self.slow.is_slow(elapsed) {
@@ -95,11 +115,21 @@ impl Apply {
 
         self.slow_count.increment(1);
         if let Some(suppressed) = self.slow.try_log() {
+            let Command { author, operation, .. } = costliest().unwrap_or_default();
+            let key = match operation {
+                Some(Operation::Put(put)) => put.key,
+                Some(Operation::DeleteRange(delete)) => delete.key,
+                Some(Operation::Txn(txn)) => super::callers::first_key(&txn),
+                _ => bytes::Bytes::new(),
+            };
+
             // The message matches etcd's, because operators search their logs for it.
             tracing::warn!(
                 took = ?elapsed,
                 "expected-duration" = ?self.slow.threshold(),
                 entries,
+                user = author.unwrap_or_default().user,
+                prefix = prefix_text(&key),
                 passed_over = suppressed,
                 "apply request took too long"
             );

@@ -1,19 +1,21 @@
 //! Metrics of every RPC on the client port, with the names of go-grpc-prometheus that etcd's
 //! dashboards and alerts read. All codes of all methods exist from the start.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tenure_proto::GRPC_CODES;
 use tonic::Code;
 
-use super::{Calls, Counter, Histogram, RecentCalls, Registry, SlowLog, Stopwatch};
+use super::{Callers, Calls, Counter, Histogram, Origin, RecentCalls, Registry, SlowLog, Stopwatch};
 use crate::methods::{Method, Rpc};
 
 pub struct Grpc {
     /// In the order of [`Rpc::ALL`].
     series: Vec<Arc<Series>>,
     prompt: Arc<Prompt>,
+    pub callers: Callers,
 }
 
 /// Shared by the unary methods, except those that wait on purpose.
@@ -40,10 +42,10 @@ impl Grpc {
     pub fn new(registry: &Registry, slow: Duration) -> Grpc {
         let prompt = Arc::new(Prompt { slow: SlowLog::new(slow), recent: RecentCalls::default() });
         let series = Rpc::ALL.iter().map(|rpc| Arc::new(Series::new(registry, *rpc, &prompt))).collect();
-        Grpc { series, prompt }
+        Grpc { series, prompt, callers: Callers::default() }
     }
 
-    pub fn start(&self, rpc: Rpc) -> Measurement {
+    pub fn start(&self, rpc: Rpc, address: Option<SocketAddr>) -> Measurement {
         let series = self.series[rpc as usize].clone();
         series.started.increment(1);
         series.etcd_counter.increment(1);
@@ -51,7 +53,8 @@ impl Grpc {
         if !rpc.signature().client_streaming {
             series.received.increment(1);
         }
-        Measurement { series, stopwatch: Stopwatch::start(), code: Code::Cancelled }
+        let origin = Arc::new(Origin::new(rpc, address));
+        Measurement { series, origin, stopwatch: Stopwatch::start(), code: Code::Cancelled }
     }
 
     /// Counts messages of a client stream.
@@ -113,7 +116,7 @@ impl Series {
 
     /// Records a call of a prompt method, and logs a rate-limited warning if it was slow. `code` is the
     /// number of the call's gRPC status code.
-    fn record_prompt(&self, elapsed: Duration, code: usize) {
+    fn record_prompt(&self, elapsed: Duration, code: usize, origin: &Origin) {
         let Some(Prompt { slow, recent }) = self.prompt.as_deref() else { return };
         recent.record(elapsed.as_secs_f64());
         if slow.is_slow(elapsed)
@@ -123,6 +126,9 @@ impl Series {
             tracing::warn!(
                 method = self.rpc.signature().path,
                 code = GRPC_CODES[code],
+                remote = origin.address(),
+                user = origin.user(),
+                prefix = origin.prefix(),
                 "time spent" = ?elapsed,
                 "expected-duration" = ?slow.threshold(),
                 passed_over = suppressed,
@@ -135,6 +141,7 @@ impl Series {
 /// A call in progress. If it is dropped without an end, the caller cancelled it.
 pub struct Measurement {
     series: Arc<Series>,
+    pub origin: Arc<Origin>,
     stopwatch: Stopwatch,
     code: Code,
 }
@@ -155,7 +162,7 @@ impl Drop for Measurement {
         let elapsed = self.stopwatch.elapsed();
         self.series.handled[self.code as usize].increment(1);
         self.series.duration.record(elapsed.as_secs_f64());
-        self.series.record_prompt(elapsed, self.code as usize);
+        self.series.record_prompt(elapsed, self.code as usize, &self.origin);
 
         // A single response is counted here. Streamed messages are counted as they are sent.
         if self.code == Code::Ok && !self.series.rpc.signature().server_streaming {
@@ -172,9 +179,9 @@ mod tests {
     fn every_method_has_a_series_for_every_code() {
         let registry = Registry::default();
         let grpc = Grpc::new(&registry, Duration::MAX);
-        grpc.start(Rpc::KvPut).end(Code::Ok);
-        grpc.start(Rpc::KvPut).end(Code::Unknown);
-        drop(grpc.start(Rpc::KvPut));
+        grpc.start(Rpc::KvPut, None).end(Code::Ok);
+        grpc.start(Rpc::KvPut, None).end(Code::Unknown);
+        drop(grpc.start(Rpc::KvPut, None));
 
         let page = registry.render();
         let labels = "grpc_type=\"unary\",grpc_service=\"etcdserverpb.KV\",grpc_method=\"Put\"";

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tenure_proto::internal::AutoCompact;
 use tenure_proto::internal::command::Operation;
 use tenure_state::level::OLDEST;
-use tenure_state::{Refusal, Revision};
+use tenure_state::{Machine, Refusal, Revision};
 use tokio::time::sleep;
 
 use super::error::Error;
@@ -32,6 +32,19 @@ pub enum Retention {
     Revisions(i64),
 }
 
+impl Retention {
+    /// Returns whether a retention was set, and a compaction at `revision` would remove part of it.
+    pub(super) fn keeps(self, revision: Revision, machine: &Machine, clock: &dyn Clock) -> bool {
+        match self {
+            Retention::Everything => false,
+            Retention::Time(period) => Ages::resume(machine.revision_ages(), clock)
+                .older_than(period)
+                .is_none_or(|old| revision > old),
+            Retention::Revisions(kept) => revision > machine.revision_before(kept),
+        }
+    }
+}
+
 /// Interval between compactions in revision mode, as in etcd.
 const REVISION_PERIOD: Duration = Duration::from_mins(5);
 /// Maximum interval between compactions in time mode.
@@ -44,14 +57,14 @@ const SAMPLE_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// Maximum interval between two checks whether a compaction is due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum size of the server's own history in bytes, and the divisor of the quota that gives the
-/// limit if that is less.
+/// Maximum size of the server's own history in bytes, and the divisor of the quota and of the memory
+/// for data that gives the limit if that is less.
 const INTERNAL_BYTES_MAX: u64 = 64 << 20;
 const INTERNAL_QUOTA_DIVISOR: u64 = 16;
 
-/// Returns the size limit in bytes for the history of internal keys, given the storage quota.
-pub fn internal_bytes_max(quota_bytes_max: Option<u64>) -> u64 {
-    quota_bytes_max.map_or(INTERNAL_BYTES_MAX, |quota| INTERNAL_BYTES_MAX.min(quota / INTERNAL_QUOTA_DIVISOR))
+/// Returns the size limit in bytes for the history of internal keys.
+pub fn internal_bytes_max(quota_bytes_max: Option<u64>, memory_bytes: u64) -> u64 {
+    INTERNAL_BYTES_MAX.min(quota_bytes_max.unwrap_or(u64::MAX).min(memory_bytes) / INTERNAL_QUOTA_DIVISOR)
 }
 
 /// The keys whose history a compaction removes.

@@ -112,6 +112,11 @@ impl Leases {
         }
     }
 
+    /// Returns a handle that proposes grants and revocations through `writer`.
+    pub(super) fn with_writer(&self, writer: Writer) -> Leases {
+        Leases { writer, ..self.clone() }
+    }
+
     /// Grants a lease. With `id` 0 this member chooses the ID. Returns the ID and the TTL, which
     /// may have been raised. Without an author, the lease belongs to the server's own services.
     pub async fn grant(

@@ -42,7 +42,11 @@ impl ApplyListeners {
 
         Arc::new(ApplyListeners {
             recorder,
-            watches: Watches::new(view.clone(), settings.recent_change_bytes_max),
+            watches: Watches::new(
+                view.clone(),
+                settings.recent_change_bytes_max,
+                settings.watch_memory_bytes,
+            ),
             shared_lessor: Arc::new(lessor),
             sweeper: sweeper.clone(),
             membership: MembershipTracker::new(settings.member, view.clone(), peers.clone()),

@@ -16,10 +16,10 @@ use tenure_proto::range::prefix_end;
 use tenure_recipes::{
     Cause, Change, Changes, Failure, Outage, Primitives, RangeCache, TimeLeft, WritePermit,
 };
-use tenure_state::internal::Floors;
+use tenure_state::internal::{Floors, V2_PREFIX};
 use tenure_state::{
-    Delivery, Event, Interval, LeaseId, LeaseOwner, Piece, RecordId, Refusal, Response, Revision, WatchSpec,
-    check, txn,
+    CreateError, Delivery, Event, Interval, LeaseId, LeaseOwner, Piece, RecordId, Refusal, Response,
+    Revision, WatchSpec, check, txn,
 };
 use tokio::sync::{Semaphore, watch};
 
@@ -30,7 +30,7 @@ use super::quota::Quota;
 use super::reader::Reader;
 use super::renewal::Forfeitures;
 use super::token_clock::TokenClock;
-use super::watches::{Next, WatchStream, Watches};
+use super::watches::{Next, WatchClass, WatchStream, Watches};
 use super::write_queues::WriteQueues;
 use super::writer::Writer;
 use crate::raft::{Leadership, Unavailable, View};
@@ -57,6 +57,8 @@ pub struct LocalStore {
 
 /// The parts of the node that recipes need.
 pub(super) struct Handles {
+    /// False for the member's own tasks, which no limit of clients may stop.
+    pub(super) serves_clients: bool,
     pub(super) view: Arc<View>,
     pub(super) reader: Reader,
     pub(super) writer: Writer,
@@ -116,7 +118,11 @@ impl Primitives for LocalStore {
         key: &Bytes,
         may_overlap: bool,
     ) -> Result<Option<Box<dyn WritePermit>>, Failure> {
-        self.node.write_queues.acquire(key, may_overlap).await.map(Some)
+        match self.node.write_queues.acquire(key, may_overlap).await {
+            // A full queue only costs the member's own tasks a conflict.
+            Err(_) if !self.node.serves_clients => Ok(None),
+            result => result.map(Some),
+        }
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Failure> {
@@ -167,10 +173,16 @@ impl Primitives for LocalStore {
             return Err(Failure::Unavailable(Cause::NoLeader.into()));
         }
 
+        let class = if key.starts_with(V2_PREFIX) { WatchClass::Keys } else { WatchClass::Recipes };
         let author = None;
-        let stream = self.node.watches.open(author);
+        let stream = self.node.watches.open(author, self.node.serves_clients.then_some(class));
         let spec = WatchSpec::new(Interval::new(&key, &range_end), Revision(from));
-        stream.create(&spec).map_err(|error| Failure::Invalid(error.to_string()))?;
+        stream.create(&spec).map_err(|error| match error {
+            CreateError::TooMany | CreateError::TooManyOnConnection => {
+                Failure::Unavailable(Outage::new(Cause::Overloaded, error.to_string()))
+            }
+            error => Failure::Invalid(error.to_string()),
+        })?;
 
         Ok(LocalWatch {
             stream,
@@ -507,7 +519,8 @@ impl LocalStore {
             Refusal::LeaseNotFound => Failure::LeaseUnknown,
             Refusal::LeaseExists => Failure::LeaseExists,
             Refusal::NoSpace => Failure::Exhausted(
-                "the storage quota is exceeded; delete keys and compact, or raise --quota-backend-bytes"
+                "the storage quota is exceeded; delete keys and compact, or raise --quota-backend-bytes or the \
+                 members' memory, as `tenure doctor` says"
                     .into(),
             ),
             Refusal::Corrupt => Failure::Forbidden("the members have different data (alarm CORRUPT)".into()),

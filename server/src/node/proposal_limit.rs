@@ -65,6 +65,8 @@ pub(super) struct Admitted {
     pool: Arc<Pool>,
     bytes: usize,
     window: Option<OwnedSemaphorePermit>,
+    /// The turn of a write that is costly to apply.
+    turn: Option<OwnedSemaphorePermit>,
 }
 
 impl ProposalLimit {
@@ -112,7 +114,12 @@ impl Admitted {
     fn new(pool: &Arc<Pool>, bytes: usize) -> Admitted {
         pool.count.fetch_add(1, Ordering::Relaxed);
         pool.bytes.fetch_add(bytes, Ordering::Relaxed);
-        Admitted { pool: pool.clone(), bytes, window: None }
+        Admitted { pool: pool.clone(), bytes, window: None, turn: None }
+    }
+
+    pub fn holding(mut self, turn: Option<OwnedSemaphorePermit>) -> Admitted {
+        self.turn = turn;
+        self
     }
 
     pub fn is_large(&self) -> bool {

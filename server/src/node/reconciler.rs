@@ -208,8 +208,8 @@ impl Reconciler {
         }
 
         // Watch from the revision of the first page, so that no change during the scan is missed.
-        let author = None;
-        let stream = self.store.node.watches.open(author);
+        let (author, class) = (None, None);
+        let stream = self.store.node.watches.open(author, class);
         let spec = WatchSpec::new(Interval::new(&key, &end), Revision(pager.revision() + 1));
         stream.create(&spec).map_err(|error| format!("cannot watch their keys: {error:?}"))?;
         Ok((stream, items))

@@ -5,6 +5,7 @@
 //! A change of users or roles wakes all streams. Before it delivers anything else, each one cancels
 //! the watchers that its user may no longer have.
 
+mod shares;
 mod stream;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -24,6 +25,8 @@ use super::history::LargeChanges;
 use crate::planted::{self, Bug};
 use crate::raft::View;
 use crate::runtime::bulk;
+use shares::Shares;
+pub use shares::WatchClass;
 pub use stream::WatchStream;
 
 /// Number of events or watchers that are examined per step.
@@ -51,6 +54,8 @@ pub struct Watches {
 
 struct Hub {
     watchers: Watchers,
+    /// In the order of [`WatchClass::ALL`].
+    shares: [Shares; WatchClass::ALL.len()],
     wakers: BTreeMap<StreamId, Arc<Notify>>,
     to_wake: VecDeque<StreamId>,
     /// Set if all streams are to be woken once `to_wake` is empty.
@@ -122,8 +127,9 @@ pub enum Next {
 }
 
 impl Watches {
-    /// Creates the handle. The latest changes are kept in memory up to `recent_bytes_max`.
-    pub fn new(view: Arc<View>, recent_bytes_max: usize) -> Watches {
+    /// Creates the handle. The latest changes are kept in memory up to `recent_bytes_max`, and the
+    /// watchers of each class may take `class_bytes_max`.
+    pub fn new(view: Arc<View>, recent_bytes_max: usize, class_bytes_max: usize) -> Watches {
         let (current, compacted) = {
             let machine = view.machine();
             (machine.revision(), machine.compacted())
@@ -132,6 +138,7 @@ impl Watches {
         let watchers = Watchers::new(limits, current, compacted);
         let hub = Hub {
             watchers,
+            shares: WatchClass::ALL.map(|_| Shares::new(class_bytes_max)),
             wakers: BTreeMap::new(),
             to_wake: VecDeque::new(),
             wake_all: false,
@@ -235,9 +242,15 @@ impl Watches {
         &self.range_cache
     }
 
-    /// Opens a watch stream for `author`, which is `None` for internal watches.
-    pub fn open(&self, author: Option<Author>) -> WatchStream {
-        WatchStream::open(self.clone(), author)
+    /// Opens a watch stream for `author`, which is `None` for internal watches. With a `class`, its
+    /// watchers count against that limit, for the connection of the current task.
+    pub fn open(&self, author: Option<Author>, class: Option<WatchClass>) -> WatchStream {
+        WatchStream::open(self.clone(), author, class)
+    }
+
+    /// Returns whether a class has refused watchers, and is still crowded.
+    pub fn is_refusing(&self, class: WatchClass) -> bool {
+        self.hub.lock().shares[class as usize].is_refusing()
     }
 
     /// Runs the background work: matching queued changes, sending progress notifications every

@@ -12,7 +12,7 @@ use tenure_data::entry::{Proposal, ProposalTrailer};
 use tenure_proto::internal::Command;
 use tenure_state::{Position, Response, Revision, level};
 
-use tokio::sync::watch;
+use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::task::JoinSet;
 
 use super::error::Error;
@@ -57,6 +57,8 @@ pub struct Writer {
     limits: Limits,
     level_check: Arc<LevelCheck>,
     proposal_limit: Arc<ProposalLimit>,
+    /// False for the member's own tasks, which bound their proposals themselves.
+    is_limited: bool,
     failures: Arc<AtomicU64>,
 }
 
@@ -76,21 +78,36 @@ impl Writer {
             limits,
             level_check: Arc::new(level_check),
             proposal_limit,
+            is_limited: true,
             failures: Arc::default(),
         }
+    }
+
+    /// Returns a writer whose proposals neither wait for those of clients, nor are refused for them.
+    pub(super) fn without_limit(&self) -> Writer {
+        Writer { is_limited: false, ..self.clone() }
     }
 
     /// Proposes the command and returns its result once it was applied.
     ///
     /// Not an async function, because its future would be as large as the command.
     pub fn write(&self, command: Command) -> impl Future<Output = Result<Written, Error>> + Send {
+        self.write_in_turn(command, None)
+    }
+
+    /// Does [`Writer::write`], and keeps `turn` until the outcome is known, also if the caller leaves.
+    pub fn write_in_turn(
+        &self,
+        command: Command,
+        turn: Option<OwnedSemaphorePermit>,
+    ) -> impl Future<Output = Result<Written, Error>> + Send {
         let required = level::required(&command);
-        let prepared = self.prepare(command);
+        let prepared = self.prepare(command).map(|(proposal, admitted)| (proposal, admitted.holding(turn)));
 
         async move {
             let (proposal, admitted) = prepared?;
             self.level_check.check(required).await?;
-            if !admitted.is_large() {
+            if !admitted.is_large() || !self.is_limited {
                 return self.propose(proposal, admitted).await;
             }
 
@@ -137,7 +154,11 @@ impl Writer {
             return Err(Error::TooLarge);
         }
 
-        let admitted = self.proposal_limit.try_reserve(proposal.len(), || class)?;
+        let admitted = if self.is_limited {
+            self.proposal_limit.try_reserve(proposal.len(), || class)?
+        } else {
+            self.proposal_limit.reserve_unchecked(proposal.len())
+        };
         Ok((proposal, admitted))
     }
 

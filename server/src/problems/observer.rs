@@ -12,6 +12,7 @@ use tokio::sync::Mutex;
 
 use super::cached::{Cached, Responses};
 use super::facts::FactMetrics;
+use super::load::Load;
 use super::protection::Protection;
 use crate::config::Config;
 use crate::metrics::{Duties, Registry};
@@ -33,6 +34,7 @@ const CONNECTED: (&str, &str) =
 pub struct Observer {
     name: String,
     pub protection: Protection,
+    pub load: Load,
     consensus: Consensus,
     members: Members,
     peers: Peers,
@@ -82,6 +84,7 @@ impl Observer {
         Observer {
             name: config.name.clone(),
             protection: Protection::new(node, config),
+            load: Load::new(node),
             consensus: node.consensus.clone(),
             members: node.members.clone(),
             peers: node.peers.clone(),
@@ -101,6 +104,7 @@ impl Observer {
         // The first sample omits the other members, which may still be starting.
         self.gather(Responses::new()).await;
         loop {
+            self.load.applying_percent();
             tokio::time::sleep(SAMPLE_INTERVAL).await;
             self.facts(SAMPLE_INTERVAL).await;
         }
@@ -157,6 +161,7 @@ impl Observer {
             let mut problems = this.forecast(&mut state, &facts);
             problems.extend(this.fault(&mut state, &facts));
             problems.extend(this.failing_tasks());
+            problems.extend(this.load.problems(&this.name));
             problems.extend(this.protection.problem());
             problems.extend(this.protection.ignored_password());
             problems.extend(this.misdirected.lock().problem(&this.name, this.clock.now_ms()));

@@ -17,7 +17,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Subscriber};
-use tracing_appender::non_blocking::NonBlocking;
 use tracing_subscriber::Layer;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::format::Writer;
@@ -27,7 +26,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt;
 
-use queue::Tee;
+use queue::{Queue, Tee};
 pub use queue::{close, dropped_lines};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,7 +65,7 @@ pub enum Error {
 
 /// Sends this process's events to the outputs. Must be called once, before the first event.
 pub fn start(settings: &Settings) -> Result<(), Error> {
-    let queues = settings.outputs.iter().map(|output| open(output).map(queue::start));
+    let queues = settings.outputs.iter().map(|output| open(output).map(|sink| queue::start("server", sink)));
     let tee = Tee(queues.collect::<Result<_, _>>()?);
 
     let base_layer = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(move || tee.clone());
@@ -171,14 +170,14 @@ pub fn read_secret(path: &Path) -> io::Result<Vec<u8>> {
 /// copying and truncating it, or by renaming it before [`reopen_files`].
 #[derive(Clone, Debug)]
 pub struct AuditLog {
-    queue: NonBlocking,
+    queue: Queue,
 }
 
 impl AuditLog {
     pub fn open(path: &Path) -> Result<AuditLog, Error> {
         let file =
             LogFile::open(path, PRIVATE).map_err(|source| Error::OpenAudit { path: path.into(), source })?;
-        Ok(AuditLog { queue: queue::start(file) })
+        Ok(AuditLog { queue: queue::start("audit", file) })
     }
 
     /// Writes an entry, which must be an object with fields, and adds the current time.
@@ -189,11 +188,7 @@ impl AuditLog {
         // The timestamp must come first, so it is inserted after the entry's opening brace.
         let line = format!(r#"{{"ts":"{timestamp}",{}"#, &entry[1..]) + "\n";
 
-        // Report the entry if the count of drops rises. After a concurrent drop, it is thus in both logs.
-        let counter = self.queue.error_counter();
-        let dropped = counter.dropped_lines();
-        let _ = self.queue.clone().write(line.as_bytes());
-        if counter.dropped_lines() > dropped {
+        if !self.queue.push(line.as_bytes()) {
             AuditLog::report_failure(&"the write queue is full", &line);
         }
     }

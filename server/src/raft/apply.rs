@@ -12,6 +12,7 @@ use futures::future::BoxFuture;
 use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use prost::Message;
+use tenure_data::entry::Proposal;
 use tenure_proto::internal;
 use tenure_state::{Effect, Effort, Position};
 use tokio::sync::watch;
@@ -67,6 +68,8 @@ pub struct StateMachine {
     applied_index: watch::Sender<u64>,
     /// The work that is left before the apply task yields.
     budget: Effort,
+    /// The entry of the current batch whose first step took the most work, with that work.
+    costliest: Option<(usize, Proposal)>,
     holds: LogHolds,
     durable: Durable,
     meters: Arc<Meters>,
@@ -99,6 +102,7 @@ impl StateMachine {
             membership,
             record_bytes_max,
             budget: entries::YIELD_BUDGET,
+            costliest: None,
             holds,
             durable,
             meters,
@@ -183,7 +187,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
                 let stopwatch = Stopwatch::start();
                 self.apply_entries(std::mem::replace(&mut chunk, rest)).await?;
-                self.meters.apply.record_batch(count, stopwatch.elapsed());
+                let costliest = self.costliest.take();
+                let command = || Some(costliest?.1.command(0).ok()?.0);
+                self.meters.apply.record_batch(count, stopwatch.elapsed(), command);
             }
         }
         Ok(())

@@ -43,6 +43,7 @@ struct Published {
     auth_enabled: AtomicBool,
     out_of_space: AtomicBool,
     quota_bytes: AtomicU64,
+    free_memory_bytes: AtomicU64,
 }
 
 /// Revisions of internal keys that long reads still need.
@@ -155,6 +156,11 @@ impl View {
         self.published.quota_bytes.load(Ordering::Acquire)
     }
 
+    /// Returns the memory that the cluster's limit leaves for further data.
+    pub fn free_memory_bytes(&self) -> u64 {
+        self.published.free_memory_bytes.load(Ordering::Acquire)
+    }
+
     /// Refreshes the lock-free copies of the auth, alarm and quota state. Call before unlocking.
     pub(super) fn publish(&self, machine: &Machine) {
         self.published.update(machine);
@@ -227,6 +233,10 @@ impl Published {
         self.auth_enabled.store(machine.auth().is_enabled(), Ordering::Release);
         self.out_of_space.store(machine.alarms().is_raised(AlarmType::Nospace), Ordering::Release);
         self.quota_bytes.store(index.record_bytes() - index.internal_history_bytes(), Ordering::Release);
+
+        let memory_max = machine.members().memory_bytes_max().unwrap_or(u64::MAX);
+        self.free_memory_bytes
+            .store(memory_max.saturating_sub(machine.memory_use().total()), Ordering::Release);
     }
 }
 

@@ -11,7 +11,8 @@ use tokio::sync::watch;
 use tower_layer::Layer;
 
 use super::addresses::addresses;
-use super::{Error, memory, stopped};
+use super::memory::MemoryPlan;
+use super::{Error, stopped};
 use crate::api;
 use crate::checks::CheckResults;
 use crate::config::{Config, Listen, ListenAddress, ListenUrl};
@@ -108,7 +109,7 @@ pub fn open_services(
 ) {
     ports.monitoring.advance(MonitoringLayer::new(frontend.pages.clone()).layer(()));
 
-    let budget = memory::response_budget(&config.limits, node.meters.responses.clone());
+    let budget = MemoryPlan::of(config).response_budget(node.meters.responses.clone());
     // Detached, because responses are still being sent during shutdown.
     tokio::spawn(budget.clone().supervise());
 
@@ -195,7 +196,7 @@ fn http_limits(config: &Config, meters: Requests) -> HttpLimits {
         streams_max: config.limits.concurrent_streams_max,
         ping_interval: config.keepalive.interval,
         ping_timeout: config.keepalive.timeout,
-        request_budget: Some(memory::request_budget(&config.limits, meters)),
+        request_budget: Some(MemoryPlan::of(config).request_budget(meters)),
     }
 }
 

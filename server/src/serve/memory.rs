@@ -1,34 +1,71 @@
-//! Sizes of the caches and of the budgets for requests and responses. The other caches shrink with
-//! the one for values, so that one flag fits a member to a small machine. Each takes memory only as it
-//! is used.
+//! Divides a member's memory among the caches, the budgets for requests and responses, the watchers
+//! and the data. Each takes memory only as it is used.
 
 use std::path::Path;
 
 use crate::budget::{Budget, RequestBudget};
-use crate::config::Limits;
+use crate::config::{Config, Limits};
 use crate::metrics::{Requests, Responses};
 
 const BUDGET_BYTES_MAX: u64 = 256 << 20;
+const VALUE_CACHE_BYTES: u64 = 128 << 20;
+/// Memory of an idle member, and of the writes that wait for its store.
+const BASE_BYTES: u64 = 64 << 20;
+/// The memory of each class of watchers is the member's divided by this, up to a maximum.
+const WATCH_DIVISOR: u64 = 16;
+const WATCH_BYTES_MAX: u64 = 2 << 30;
 
-/// Creates the request budget. By default, it is an eighth of the available memory.
-pub fn request_budget(limits: &Limits, meters: Requests) -> RequestBudget {
-    let memory = available_memory(|path| std::fs::read_to_string(path).ok()).unwrap_or(u64::MAX);
-    let default =
-        (memory / 8).min(BUDGET_BYTES_MAX).max(Limits::request_budget_min(limits.request_bytes_max as u64));
-
-    let bytes = limits.request_budget_bytes.unwrap_or(default);
-    RequestBudget::new(usize::try_from(bytes).unwrap_or(usize::MAX), meters)
+/// The upper limits of a member's memory, in bytes.
+pub struct MemoryPlan {
+    pub caches: CacheSizes,
+    requests: u64,
+    responses: u64,
+    single_response: u64,
+    /// Keys, their history and leases.
+    pub data: u64,
+    /// Each class of watchers.
+    pub watches: usize,
 }
 
-/// Creates the response budget. Limits that are not configured are derived from available memory.
-pub fn response_budget(limits: &Limits, meters: Responses) -> Budget {
-    // By default, all responses share an eighth of the memory, and a single one may use a quarter.
-    let memory = available_memory(|path| std::fs::read_to_string(path).ok()).unwrap_or(u64::MAX);
-    let shared = limits.response_budget_bytes.unwrap_or((memory / 8).min(BUDGET_BYTES_MAX));
-    let single = limits.response_bytes_max.unwrap_or((memory / 4).min(Limits::RESPONSE_BYTES_LIMIT));
+impl MemoryPlan {
+    pub fn of(config: &Config) -> MemoryPlan {
+        let read = |path: &Path| std::fs::read_to_string(path).ok();
+        let memory = config.memory_bytes.or_else(|| available_memory(read)).unwrap_or(u64::MAX);
+        let limits = &config.limits;
 
-    let size = |bytes| usize::try_from(bytes).unwrap_or(usize::MAX);
-    Budget::new(size(shared), size(single), meters)
+        let values = config.value_cache_bytes.unwrap_or((memory / 16).min(VALUE_CACHE_BYTES));
+        let caches = CacheSizes::with_values(values);
+        let budget = (memory / 8).min(BUDGET_BYTES_MAX);
+        let requests_min = Limits::request_budget_min(limits.request_bytes_max as u64);
+        let requests = limits.request_budget_bytes.unwrap_or(budget.max(requests_min));
+        let responses = limits.response_budget_bytes.unwrap_or(budget);
+
+        // A quarter of the rest is left to watchers, connections and the history of the server's own keys.
+        let others = [BASE_BYTES, values, caches.changes as u64, caches.blocks, requests, responses];
+        let rest = others.into_iter().fold(memory, u64::saturating_sub);
+        MemoryPlan {
+            caches,
+            requests,
+            responses,
+            single_response: limits
+                .response_bytes_max
+                .unwrap_or((memory / 4).min(Limits::RESPONSE_BYTES_LIMIT)),
+            data: if memory == u64::MAX { memory } else { (rest / 4 * 3).max(memory / 8) },
+            watches: size((memory / WATCH_DIVISOR).min(WATCH_BYTES_MAX)),
+        }
+    }
+
+    pub fn request_budget(&self, meters: Requests) -> RequestBudget {
+        RequestBudget::new(size(self.requests), meters)
+    }
+
+    pub fn response_budget(&self, meters: Responses) -> Budget {
+        Budget::new(size(self.responses), size(self.single_response), meters)
+    }
+}
+
+fn size(bytes: u64) -> usize {
+    usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
 /// Returns the smallest of the machine's memory and the limits of all enclosing cgroups, in bytes.
@@ -76,17 +113,11 @@ impl CacheSizes {
     /// Derives all cache sizes from the size of the value cache. The other caches shrink with the
     /// value cache, but never exceed their defaults, because larger sizes gain little.
     pub fn with_values(bytes: u64) -> CacheSizes {
-        const DEFAULT_BYTES: u64 = 128 << 20;
         /// Below this, watchers that are slightly behind would wait for the disk.
         const BYTES_MIN: u64 = 4 << 20;
 
-        let share = |divisor: u64| (bytes.min(DEFAULT_BYTES) / divisor).max(BYTES_MIN);
-        CacheSizes {
-            values: usize::try_from(bytes).unwrap_or(usize::MAX),
-            changes: usize::try_from(share(8)).unwrap_or(usize::MAX),
-            log_entries: 1 << 20,
-            blocks: share(4),
-        }
+        let share = |divisor: u64| (bytes.min(VALUE_CACHE_BYTES) / divisor).max(BYTES_MIN);
+        CacheSizes { values: size(bytes), changes: size(share(8)), log_entries: 1 << 20, blocks: share(4) }
     }
 }
 

@@ -16,7 +16,7 @@ use tenure_proto::internal::Timeline;
 
 use super::addresses::addresses;
 use super::listeners::Servers;
-use super::memory::CacheSizes;
+use super::memory::{CacheSizes, MemoryPlan};
 use super::security::Security;
 use super::{Error, administrator, recovery};
 use crate::config::{AutoCompaction, Config, ListenAddress};
@@ -60,7 +60,8 @@ impl Startup<'_> {
     pub async fn start_node(&mut self, meters: Arc<Meters>) -> Result<(Identity, Node), Error> {
         let config = self.config;
         let was_forced = self.data_dir.has_marker(Marker::Forced);
-        let caches = CacheSizes::with_values(config.value_cache_bytes);
+        let memory = MemoryPlan::of(config);
+        let caches = memory.caches;
 
         let (identity, timeline, storage) = match self.data_dir.identity().cloned() {
             Some(stored) => {
@@ -80,7 +81,7 @@ impl Startup<'_> {
         let peers = self.open_peers(&identity, timeline, &storage).await?;
         recovery::remember_force_flag(config, &self.data_dir, was_forced)?;
 
-        let settings = node_settings(config, &identity, caches, self.readiness.clone(), meters);
+        let settings = node_settings(config, &identity, &memory, self.readiness.clone(), meters);
         let node = Node::start(settings, self.clock.clone(), peers, storage.wal, storage.store).await?;
         Ok((identity, node))
     }
@@ -319,7 +320,7 @@ fn open_store(dir: &Path, log: &Wal, options: StoreOptions) -> Result<Store, Ope
 fn node_settings(
     config: &Config,
     identity: &Identity,
-    caches: CacheSizes,
+    memory: &MemoryPlan,
     readiness: Readiness,
     meters: Arc<Meters>,
 ) -> Settings {
@@ -351,8 +352,10 @@ fn node_settings(
             keys_per_step: config.compaction.batch_limit as usize,
             step_delay: config.compaction.sleep_interval,
         },
-        record_bytes_max: caches.values,
-        recent_change_bytes_max: caches.changes,
+        record_bytes_max: memory.caches.values,
+        recent_change_bytes_max: memory.caches.changes,
+        data_memory_bytes: memory.data,
+        watch_memory_bytes: memory.watches,
         request_bytes_max: config.limits.request_bytes_max,
         quota_bytes_max: config.limits.quota_bytes,
         retention: match config.compaction.auto {

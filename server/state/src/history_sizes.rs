@@ -18,6 +18,8 @@ const V2_EVENTS: usize = 1_000;
 #[derive(Clone, Debug, Default)]
 pub struct HistorySizes {
     pub clients: Growth,
+    /// The same history, by the memory that it counts for.
+    pub clients_memory: Growth,
     /// Includes the v2 tree.
     pub internal: Growth,
     pub v2: V2Events,
@@ -46,6 +48,7 @@ impl HistorySizes {
     /// Drops the steps of compacted history.
     pub(crate) fn trim(&mut self, floors: Floors) {
         self.clients.trim(floors.all);
+        self.clients_memory.trim(floors.all);
         self.internal.trim(floors.all.max(floors.internal));
     }
 }
@@ -67,7 +70,7 @@ pub struct Growth {
 }
 
 impl Growth {
-    fn add(&mut self, revision: Revision, bytes: u64) {
+    pub(crate) fn add(&mut self, revision: Revision, bytes: u64) {
         if bytes == 0 {
             return;
         }
@@ -85,6 +88,11 @@ impl Growth {
         if let Some(last) = self.steps.drain(..compacted).next_back() {
             self.trimmed_bytes = last.bytes;
         }
+    }
+
+    /// Returns the last revision at which history arose.
+    pub fn latest_revision(&self) -> Revision {
+        self.latest.revision
     }
 
     /// Returns the bytes of history that arose after `floor`, rounded up to a step.

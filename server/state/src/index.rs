@@ -22,6 +22,7 @@ use crate::internal::{Floors, V2_PREFIX, is_internal};
 use crate::interval::{Interval, Span};
 use crate::key_map::KeyMap;
 use crate::key_order::Direction;
+use crate::memory;
 use crate::record_cache::{CachedRecord, RecordCache};
 use crate::records::{Fatal, Records, require_record};
 use crate::revision::{RecordId, Revision};
@@ -73,6 +74,15 @@ impl Newest {
         self.version == 0
     }
 
+    /// Returns the memory that a key with this change counts for as a live key, and as history.
+    fn memory_bytes(&self, key: &[u8]) -> (u64, u64) {
+        if self.is_tombstone() {
+            (0, memory::of_deleted_key(key))
+        } else {
+            (memory::of_live_key(key, self.size, self.lease != 0), 0)
+        }
+    }
+
     pub(crate) fn without_value(&self, key: &[u8]) -> KeyValue {
         KeyValue {
             key: Bytes::copy_from_slice(key),
@@ -103,6 +113,18 @@ impl History {
     /// Returns the key's newest change unless it was a deletion.
     pub fn live(&self) -> Option<&Newest> {
         (!self.newest.is_tombstone()).then_some(&self.newest)
+    }
+
+    /// Returns what the key counts against the limit of memory, and against the quota.
+    pub fn counted_bytes(&self, key: &[u8]) -> (u64, u64) {
+        let (live, deleted) = self.newest.memory_bytes(key);
+        let stored = |size| u64::from(size) + RECORD_ID_BYTES;
+        if is_internal(key) {
+            return (live, self.live().map_or(0, |newest| stored(newest.size)));
+        }
+
+        let older: u64 = self.older.iter().map(|past| stored(past.size)).sum();
+        (live + deleted + self.older.len() as u64 * memory::VERSION_BYTES, stored(self.newest.size) + older)
     }
 
     /// Returns the id of the key's record at `revision`, or `None` if the key did not exist.
@@ -151,6 +173,9 @@ pub struct Index {
     live_bytes: u64,
     /// Size of the records of internal keys that are not current values.
     internal_history_bytes: u64,
+    /// Memory that the live keys count for, and the history of clients' keys.
+    live_memory_bytes: u64,
+    history_memory_bytes: u64,
     history_sizes: HistorySizes,
 }
 
@@ -242,10 +267,23 @@ impl Index {
     pub fn push(&mut self, key: &[u8], newest: Newest, record: Bytes) -> (Key, Option<Newest>) {
         let revision = Revision(newest.main);
         let history_bytes = self.record_bytes - self.live_bytes;
+        let added = newest.memory_bytes(key);
 
-        let pushed = self.append(key, newest, record);
+        let (shared, previous) = self.append(key, newest, record);
         self.history_sizes.add(key, revision, self.record_bytes - self.live_bytes - history_bytes);
-        pushed
+        self.count_memory(key, revision, added, previous.as_ref());
+        (shared, previous)
+    }
+
+    /// Counts the memory of a key's new change in place of that of its `previous` one.
+    fn count_memory(&mut self, key: &[u8], revision: Revision, added: (u64, u64), previous: Option<&Newest>) {
+        let removed = previous.map_or((0, 0), |previous| previous.memory_bytes(key));
+        self.live_memory_bytes = self.live_memory_bytes + added.0 - removed.0;
+        if !is_internal(key) {
+            let arisen = added.1 + previous.map_or(0, |_| memory::VERSION_BYTES);
+            self.history_memory_bytes = self.history_memory_bytes + arisen - removed.1;
+            self.history_sizes.clients_memory.add(revision, arisen.saturating_sub(removed.1));
+        }
     }
 
     /// Updates the key's history, the record cache, the key counts and the size totals.
@@ -332,6 +370,7 @@ impl Index {
         let mut visited = 0;
         let mut dropped = Vec::new();
         let mut internal_bytes = 0;
+        let mut memory_bytes = 0;
         let mut removed_keys = Vec::new();
 
         // The visit stops at the first key for which the closure returns false; the next call
@@ -345,15 +384,19 @@ impl Index {
             let compacted = floors.of(key);
             let dropped_before = dropped.len();
             let is_swept = sweep_key(history, compacted, &mut dropped, dropped_max);
+            let mut freed = (dropped.len() - dropped_before) as u64 * memory::VERSION_BYTES;
 
             // A key that was deleted below the floor leaves the index with its last record.
             let newest = &history.newest;
             if is_swept && newest.is_tombstone() && newest.main < compacted.0 {
                 dropped.push((newest.record_id(), newest.size));
                 removed_keys.push(key.clone());
+                freed += memory::of_deleted_key(key);
             }
             if is_internal(key) {
                 internal_bytes += stored_bytes(&dropped[dropped_before..]);
+            } else {
+                memory_bytes += freed;
             }
             is_swept
         });
@@ -363,6 +406,7 @@ impl Index {
         }
         self.record_bytes -= stored_bytes(&dropped);
         self.internal_history_bytes -= internal_bytes;
+        self.history_memory_bytes -= memory_bytes;
         debug_assert!(self.live_bytes + self.internal_history_bytes <= self.record_bytes);
         self.history_sizes.trim(floors);
         (dropped.into_iter().map(|(record_id, _)| record_id).collect(), next_key)
@@ -385,6 +429,11 @@ impl Index {
     /// Returns the size of the current values.
     pub fn live_bytes(&self) -> u64 {
         self.live_bytes
+    }
+
+    /// Returns the memory that the live keys count for, and the history of clients' keys.
+    pub(crate) fn memory_bytes(&self) -> (u64, u64) {
+        (self.live_memory_bytes, self.history_memory_bytes)
     }
 
     pub fn history_sizes(&self) -> &HistorySizes {

@@ -22,7 +22,7 @@ pub const PREFIX: &[u8] = b"/_tenure/";
 /// End of the range of internal keys, exclusive.
 const END: &[u8] = b"/_tenure0";
 /// Prefix of the keys of the v2 tree, and of its nodes among them.
-pub(crate) const V2_PREFIX: &[u8] = b"/_tenure/v2/";
+pub const V2_PREFIX: &[u8] = b"/_tenure/v2/";
 pub(crate) const V2_NODES: &[u8] = b"/_tenure/v2/keys";
 
 /// Revisions below which history was removed.

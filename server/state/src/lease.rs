@@ -91,6 +91,11 @@ impl Leases {
         self.leases.iter().map(|(id, lease)| (*id, lease))
     }
 
+    /// Returns the leases from the id `first` on, in order.
+    pub fn iter_from(&self, first: LeaseId) -> impl Iterator<Item = (LeaseId, &Lease)> {
+        self.leases.range(first..).map(|(id, lease)| (*id, lease))
+    }
+
     /// Returns the leases that end with their keys and have none, in order. Most of them are about
     /// to get their first key.
     pub fn unused(&self) -> &BTreeSet<LeaseId> {

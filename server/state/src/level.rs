@@ -80,13 +80,17 @@ pub const PEER_SECRET: u32 = 10;
 /// Minimum level at which a user can be granted a [built-in role](crate::auth::BUILT_IN_ROLES).
 pub const BUILT_IN_ROLES: u32 = 11;
 
+/// Minimum level at which members publish their memory, and so at which that limits the data.
+pub const MEMORY_QUOTA: u32 = 11;
+
 /// Returns the minimum feature level at which a command may be proposed.
 ///
 /// A test counts the fields of all commands, so that a new one fails until it has a level here.
 pub fn required(command: &Command) -> u32 {
-    match command.operation {
+    match &command.operation {
         // No version can apply a command without an operation.
         None => u32::MAX,
+        Some(Operation::MemberPublish(publish)) if publish.memory.is_some() => MEMORY_QUOTA,
         // Every version knows these, and a cluster needs them to reach a higher level. An earlier
         // version that joins later is meant to stop at the raise.
         Some(Operation::LevelRaise(_) | Operation::MemberPublish(_)) => 0,

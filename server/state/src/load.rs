@@ -55,14 +55,21 @@ impl Load {
             size: record.len() as u32,
             record: CachedRecord::default(),
         };
-        let (key, _) = self.machine.index_mut().push(&kv.key, newest, record);
-        if kv.lease != 0 {
-            self.leased.push((key, LeaseId(kv.lease), acquisition_id(&kv)));
+        let (key, previous) = self.machine.index_mut().push(&kv.key, newest, record);
+        let acquisition_id = acquisition_id(&kv);
+        let stays = acquisition_id.is_none() && previous.is_some_and(|previous| previous.lease == kv.lease);
+        if kv.lease != 0 && !stays {
+            self.leased.push((key, LeaseId(kv.lease), acquisition_id));
         }
 
         // The revision is at least that of every record. The compaction floor stays as it is.
         self.machine.restore_revisions(record_id.revision(), Revision(0));
         Ok(())
+    }
+
+    /// Returns the memory that the data counts for so far.
+    pub fn memory_bytes(&self) -> u64 {
+        self.machine.memory_use().total()
     }
 
     /// Adds one metadata entry: replicated state other than clients' keys.

@@ -4,7 +4,8 @@
 use tenure_proto::etcdserverpb::request_op::Request;
 use tenure_proto::etcdserverpb::response_op::Response as OpResponse;
 use tenure_proto::etcdserverpb::{
-    DeleteRangeRequest, RangeRequest, RangeResponse, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
+    DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, ResponseHeader, ResponseOp, TxnRequest,
+    TxnResponse,
 };
 
 use crate::compare::Comparison;
@@ -22,16 +23,15 @@ pub fn is_read_only(txn: &TxnRequest) -> bool {
     ops.all(|op| matches!(op.request, Some(Request::RequestRange(_))))
 }
 
-/// Returns the maximum size of the keys and values that a transaction would put, whichever branches
-/// run.
-pub fn put_bytes(txn: &TxnRequest) -> usize {
-    let ops = txn.success.iter().chain(&txn.failure);
-    let bytes = ops.map(|op| match &op.request {
-        Some(Request::RequestPut(put)) => put.key.len() + put.value.len(),
-        Some(Request::RequestTxn(nested)) => put_bytes(nested),
-        _ => 0,
-    });
-    bytes.sum()
+/// Calls `visit` with each put of a transaction, in all its branches.
+pub fn for_each_put(txn: &TxnRequest, visit: &mut impl FnMut(&PutRequest)) {
+    for op in txn.success.iter().chain(&txn.failure) {
+        match &op.request {
+            Some(Request::RequestPut(put)) => visit(put),
+            Some(Request::RequestTxn(nested)) => for_each_put(nested, visit),
+            _ => {}
+        }
+    }
 }
 
 /// Returns whether a read-only transaction may be served from local state. Unlike in etcd, a

@@ -111,8 +111,6 @@ pub struct Limits {
     pub step_cost: usize,
     /// Size at which responses are split for clients that accept fragments.
     pub fragment_bytes: usize,
-    /// Maximum number of watchers on this member.
-    pub watchers: usize,
 }
 
 impl Default for Limits {
@@ -126,7 +124,6 @@ impl Default for Limits {
             step_cost: 4_096,
             // 1.5 MiB, the default request size limit of etcd.
             fragment_bytes: 3 << 19,
-            watchers: 4_000_000,
         }
     }
 }
@@ -175,6 +172,8 @@ pub struct Watchers {
 struct Stream {
     id: StreamId,
     watchers: BTreeMap<WatchId, u32>,
+    /// Sum of their [`WatchSpec::memory_bytes`].
+    memory_bytes: usize,
     /// Next id for a watcher whose client leaves the choice to the server. Never decreases, so that
     /// a late message about a cancelled watcher cannot refer to another one.
     next_id: i64,
@@ -269,6 +268,7 @@ impl Watchers {
         let watcher = self.remove_watcher(slot);
 
         let stream = self.streams.get_mut(id.slot).expect("the stream is open");
+        stream.memory_bytes -= watcher.memory_bytes as usize;
         if watcher.queued
             && let Some(position) = stream.send_queue.iter().position(|turn| *turn == Turn::Watcher(slot))
         {
@@ -293,6 +293,11 @@ impl Watchers {
         let watchers = slots.filter_map(|(_, slot)| self.watchers.get(*slot));
         let live = watchers.filter(|watcher| watcher.state != State::Ended);
         live.map(|watcher| (watcher.id, self.index.interval(watcher.group).clone()))
+    }
+
+    /// Returns the memory of an open stream's watchers.
+    pub fn memory_bytes(&self, id: StreamId) -> usize {
+        self.streams.get(id.slot).filter(|stream| stream.id == id).map_or(0, |stream| stream.memory_bytes)
     }
 
     /// Returns the exclusive upper bound of the watchers' slot numbers, for iterating in batches.
@@ -408,6 +413,7 @@ impl Stream {
         Stream {
             id,
             watchers: BTreeMap::new(),
+            memory_bytes: 0,
             next_id: 0,
             latest_start: Revision(0),
             send_queue: VecDeque::new(),

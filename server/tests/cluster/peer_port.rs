@@ -124,7 +124,8 @@ async fn stranger_can_neither_write_nor_read_once_authentication_is_enabled() {
 
     enable_auth(leader);
     put(2);
-    assert!(end.await.message().contains(REFUSAL));
+    let end = end.await;
+    assert!(end.message().contains(REFUSAL), "{end}");
 
     for member in &cluster.members {
         assert!(!call_as_root(member, "/v3/kv/range", r#"{"key": "a2V5"}"#).contains("kvs"));

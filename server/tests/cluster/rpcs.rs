@@ -150,7 +150,7 @@ fn every_command_field_has_a_feature_level() {
     // Fields are never removed, because old logs are replayed.
     assert_eq!(
         names.len(),
-        177,
+        180,
         "handle the new field or enum value in `level::required`, then update this count"
     );
 }

@@ -47,6 +47,8 @@ fn settings() -> Settings {
         recent_change_bytes_max: 16 << 20,
         request_bytes_max: 1 << 20,
         quota_bytes_max: None,
+        data_memory_bytes: u64::MAX,
+        watch_memory_bytes: usize::MAX,
         retention: Retention::Everything,
         compact_when_full: false,
         event_history: true,

@@ -125,11 +125,10 @@ fn restarts_and_drains_of_an_instance_share_their_leases() {
         member.call("/v1/registry/set-instance", &drain);
         member.call("/v1/registry/deregister", &instance);
     }
-    assert_eq!(
-        member.leases(),
-        4,
-        "only the tombstone, the departure, the stop and the DNS name have a lease"
-    );
+
+    // The leader records the DNS name in the background.
+    let what = "leases only for the tombstone, the departure, the stop and the DNS name";
+    eventually(what, TIMEOUT, || (member.leases() == 4).then_some(()));
 }
 
 #[test]

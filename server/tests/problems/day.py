@@ -28,6 +28,7 @@ STAGED_ELSEWHERE = {
     "foreign-cluster",
     "legacy-login",
     "lock-api-conflict",
+    "low-memory",
     "member-lagging",
     "member-unstarted",
     "misdirected-clients",
@@ -35,15 +36,18 @@ STAGED_ELSEWHERE = {
     "old-backup",
     "outdated-sync-key",
     "password-ignored",
+    "retention-cut",
     "revision-ahead",
     "service-dns-collision",
     "service-stopped",
     "shared-node",
     "slow-disk",
+    "small-member",
     "stale-initial-cluster",
     "stale-peer-urls",
     "task-failing",
     "unreclaimed-space",
+    "watches-exhausted",
 }
 #: The feature level of the earlier release, which cannot return once the cluster has passed it.
 EARLIER_LEVEL = 10

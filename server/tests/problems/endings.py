@@ -45,8 +45,12 @@ def build_clients(stage: Stage, builds_all: bool) -> dict[str, Client]:
     endpoints = stage.members.endpoints
 
     def command_line(kind: str, name: str, identity: str) -> list[str]:
-        words = ["elect", "--value=127.0.0.1:80"] if kind == "election" else ["register", "--port=80", "--shutdown-delay=0s"]
-        script = 'read -r line; case $line in crash) exit 1;; daemonize) sleep 600 & ;; esac'
+        words = (
+            ["elect", "--value=127.0.0.1:80"]
+            if kind == "election"
+            else ["register", "--port=80", "--shutdown-delay=0s"]
+        )
+        script = "read -r line; case $line in crash) exit 1;; daemonize) sleep 600 & ;; esac"
         options = [name, "--id", identity, "--endpoints", endpoints]
         return [str(stage.binaries / "tenure"), *words, *options, "--", "sh", "-c", script]
 

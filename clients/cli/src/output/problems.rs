@@ -9,8 +9,10 @@ use crate::duration::format_age;
 
 /// Returns the problems that the user may read.
 pub async fn list(client: &Client) -> Result<Vec<Problem>, Error> {
-    let response =
-        client.admin().list_problems(ListProblemsRequest { include_explained: true, limits: None }).await?;
+    let response = client
+        .admin()
+        .list_problems(ListProblemsRequest { include_explained: true, ..Default::default() })
+        .await?;
     if !response.incomplete.is_empty() {
         warn(&format!("problems may be missing: {}", response.incomplete.join("; ")));
     }

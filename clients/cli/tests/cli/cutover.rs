@@ -544,7 +544,7 @@ fn migration_names_the_v2_users_that_it_leaves_out() {
     let target = Single::start(&["--enable-v2"]);
     let migrate = format!("migrate --from {} --once", source.address());
     assert!(target.err(&migrate).1.contains("check --from-user"));
-    let text = target.ok(&format!("{migrate} --from-user root:of-root"));
+    let text = target.ok(&format!("{migrate} --from-user root:of-root --allow-unprotected"));
     assert!(text.ends_with("except for the v2 users root\n"), "{text}");
 }
 

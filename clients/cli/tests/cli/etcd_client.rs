@@ -43,6 +43,7 @@ async fn idle_connection_to_etcd_stays_open() {
         tokio::time::sleep(Duration::from_secs(3)).await;
 
         assert_eq!(client.kv().get("k").await.unwrap().first().unwrap().value, "v");
-        assert_eq!(connections.load(Ordering::SeqCst), 1, "{version:?} ended the first connection");
+        // The second connection is that of the probe.
+        assert_eq!(connections.load(Ordering::SeqCst), 2, "{version:?} ended the first connection");
     }
 }

@@ -37,6 +37,7 @@ mod recovery;
 mod render;
 mod renewal;
 mod rollback;
+mod runaway;
 mod secured;
 mod snapshot;
 mod stopping;

@@ -156,7 +156,8 @@ def main() -> None:
 
         instances = {}
         for port in free_ports(3):
-            properties = [f"--server.port={port}", f"--tenure.endpoints={members.endpoints}", "--tenure.shedlock-prefix=shedlock/"]
+            properties = [f"--server.port={port}", f"--tenure.endpoints={members.endpoints}"]
+            properties.append("--tenure.shedlock-prefix=shedlock/")
             with (home / f"{port}.out").open("w") as log:
                 command = ["java", *JVM_FLAGS, "-jar", str(jar), *properties]
                 instances[port] = stack.enter_context(subprocess.Popen(command, stdout=log, stderr=log))

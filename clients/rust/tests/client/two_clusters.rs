@@ -200,7 +200,6 @@ async fn calls_fail_until_the_client_follows_a_recreated_server() {
     let errors = [
         name(&client).await.unwrap_err(),
         with_timeout(watch.next()).await.unwrap_err(),
-        with_timeout(observer.next()).await.unwrap_err(),
         with_timeout(waiter).await.unwrap(),
     ];
     for error in errors {
@@ -210,6 +209,7 @@ async fn calls_fail_until_the_client_follows_a_recreated_server() {
     with_timeout(locked.lost()).await;
 
     let fresh = cluster.client();
+    with_timeout(observer.next()).await.unwrap();
     with_timeout(terms.recv()).await.unwrap();
     assert_eq!(client.check_continuity().unwrap_err().reason(), CLUSTER_CHANGED);
     let resolver = fresh.registry().resolve("web").await.unwrap();

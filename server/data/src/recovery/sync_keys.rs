@@ -18,7 +18,7 @@ pub struct SyncKey(pub Bytes);
 impl SyncKey {
     /// Returns the keys that name a leader, and lie beside the key `initialize` of a Patroni cluster.
     pub(super) fn find(machine: &Machine, records: &dyn Records) -> Vec<SyncKey> {
-        let is_patronis = |key: &[u8]| {
+        let is_of_patroni = |key: &[u8]| {
             // The key of a v2 node ends with a slash, and its value follows a line of the server's own.
             let (scope, end) = match key.strip_suffix(b"/sync/") {
                 Some(scope) if scope.starts_with(V2_NODES.as_bytes()) => (scope, "/"),
@@ -34,7 +34,7 @@ impl SyncKey {
 
         let all = Interval::new(&[0], &[0]);
         let keys = machine.index().range(&all).map(|(key, _)| key);
-        keys.filter(|key| is_patronis(key).is_some())
+        keys.filter(|key| is_of_patroni(key).is_some())
             .take(KEYS_MAX)
             .map(|key| SyncKey(key.to_vec().into()))
             .collect()

@@ -36,7 +36,8 @@ async fn inspect(context: &Context, member: usize, with_history: bool) -> Result
         instances.into_iter().filter(|instance| instance.routable).flat_map(|one| one.registration);
     let routable = registrations.map(|registration| (registration.service, registration.id)).collect();
 
-    let problems = admin.list_problems(ListProblemsRequest { include_explained: true, limits: None }).await?;
+    let problems =
+        admin.list_problems(ListProblemsRequest { include_explained: true, ..Default::default() }).await?;
     let everything = ListHistoryRequest { limit: u32::MAX, ..ListHistoryRequest::default() };
     let history = if with_history { Some(admin.history(everything).await?) } else { None };
     Ok(Inspection { started, routable, problems, history })

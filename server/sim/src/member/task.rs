@@ -249,6 +249,8 @@ impl MemberTask {
             recent_change_bytes_max: 16 << 20,
             request_bytes_max: 1 << 20,
             quota_bytes_max: self.config.quota_bytes,
+            data_memory_bytes: u64::MAX,
+            watch_memory_bytes: usize::MAX,
             retention: Retention::Everything,
             compact_when_full: self.config.quota_bytes.is_some(),
             event_history: true,

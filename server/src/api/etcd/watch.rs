@@ -5,6 +5,7 @@ mod events;
 mod packed;
 
 use std::collections::VecDeque;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use serde_json::json;
 use tenure_grpc::etcdserverpb::watch_server::Watch;
 use tenure_proto::etcdserverpb::watch_request::RequestUnion;
 use tenure_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
+use tenure_proto::internal::Author;
 use tenure_state::{CreateError, Delivery, Fatal, Refusal, Revision, WatchId, WatchSpec};
 use tonic::{Request, Response, Status, Streaming};
 
@@ -22,8 +24,10 @@ use crate::api::pipeline::{authentication, preconditions};
 use crate::api::reply::{self, Item};
 use crate::api::status;
 use crate::api::streams::{self, ResponseStream};
-use crate::metrics::Counter;
-use crate::node::{Error, Next, Node, View, WatchStream, Watches};
+use crate::budget::Client;
+use crate::methods::Rpc;
+use crate::metrics::{Counter, Grpc, Origin};
+use crate::node::{Error, Next, Node, View, WatchClass, WatchStream, Watches};
 
 /// Silence after which a stream with the metadata `tenure-heartbeat` gets a heartbeat.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
@@ -32,14 +36,15 @@ pub struct WatchService {
     headers: Headers,
     view: Arc<View>,
     watches: Watches,
+    metrics: Arc<Grpc>,
     /// Counts the events that were sent.
     delivered: Counter,
 }
 
 impl WatchService {
-    pub fn new(headers: Headers, node: &Node) -> WatchService {
+    pub fn new(headers: Headers, node: &Node, metrics: Arc<Grpc>) -> WatchService {
         let delivered = node.meters.changes.delivered.clone();
-        WatchService { headers, view: node.view.clone(), watches: node.watches.clone(), delivered }
+        WatchService { headers, view: node.view.clone(), watches: node.watches.clone(), metrics, delivered }
     }
 }
 
@@ -63,7 +68,9 @@ impl Watch for WatchService {
             is_resumed: reached > Some(Revision(0)),
             wants_heartbeats: request.metadata().contains_key("tenure-heartbeat"),
             requests: Some(request.into_inner()),
-            stream: self.watches.open(Some(author)),
+            stream: self.watches.open(Some(author.clone()), Some(WatchClass::Keys)),
+            caller: (Client::current().address(), Arc::new(author)),
+            metrics: self.metrics.clone(),
             unsent: VecDeque::new(),
             headers: self.headers.clone(),
             delivered: self.delivered.clone(),
@@ -94,6 +101,8 @@ struct StreamState {
     /// `None` once the client has closed its side. It may still read responses.
     requests: Option<Streaming<WatchRequest>>,
     stream: WatchStream,
+    caller: (Option<SocketAddr>, Arc<Author>),
+    metrics: Arc<Grpc>,
     /// Deliveries that were taken from `stream`. They precede all other responses.
     unsent: VecDeque<Delivery>,
     headers: Headers,
@@ -181,7 +190,16 @@ impl StreamState {
 
     /// Creates a watcher. Like etcd, this reports a failure as both created and canceled.
     fn create_watcher(&mut self, request: &WatchCreateRequest) -> WatchResponse {
-        match self.stream.create_or_resume(&WatchSpec::from(request), self.is_resumed) {
+        let origin = Origin::new(Rpc::Watch, self.caller.0);
+        origin.set_user(&self.caller.1);
+        origin.set_key(&request.key);
+        self.metrics.callers.count(&origin);
+
+        let result = self.stream.create_or_resume(&WatchSpec::from(request), self.is_resumed);
+        if let Err(error @ (CreateError::TooMany | CreateError::TooManyOnConnection)) = result {
+            self.metrics.callers.warn_of_limit(&origin, &error);
+        }
+        match result {
             Ok(created) => WatchResponse {
                 header: Some(self.headers.at(created.revision)),
                 watch_id: created.watch_id.0,

@@ -16,9 +16,10 @@ use tonic::{Request, Response, Status};
 
 use crate::api::claims::{self, ELECTION, LOCK, SERVICE};
 use crate::api::header::Headers;
-use crate::api::pipeline::authentication;
+use crate::api::pipeline::{Pipeline, authentication};
 use crate::api::status;
 use crate::api::store::ClientStore;
+use crate::metrics::Grpc;
 use crate::node::{Node, View};
 use crate::problems::{Problems, Report};
 use crate::runtime::simulation;
@@ -33,11 +34,13 @@ pub struct ProblemsService {
     store: ClientStore,
     view: Arc<View>,
     problems: Arc<Problems>,
+    metrics: Arc<Grpc>,
 }
 
 impl ProblemsService {
-    pub fn new(headers: Headers, store: ClientStore, node: &Node, problems: Arc<Problems>) -> Self {
-        Self { headers, store, view: node.view.clone(), problems }
+    pub fn new(pipeline: &Pipeline, store: ClientStore, node: &Node, problems: Arc<Problems>) -> Self {
+        let headers = pipeline.preconditions.headers.clone();
+        Self { headers, store, view: node.view.clone(), problems, metrics: pipeline.metrics.clone() }
     }
 }
 
@@ -53,7 +56,15 @@ impl problems_server::Problems for ProblemsService {
         let is_unconfirmed = !self.headers.leadership().lost
             && !matches!(tokio::time::timeout(PATIENCE, self.store.catch_up()).await, Ok(Ok(())));
         let limits = request.get_ref().limits.unwrap_or(members::LIMITS);
-        let mut report = self.problems.report(&limits, PATIENCE).await.ok_or_else(status::stopped)?;
+        let is_root = !self.store.is_limited(&author);
+        let load = self.problems.load();
+        let prefixes = async {
+            let is_wanted = is_root && request.get_ref().include_prefixes;
+            if is_wanted { load.largest(PATIENCE).await } else { Default::default() }
+        };
+        let (report, (largest_prefixes, lease_owners)) =
+            tokio::join!(self.problems.report(&limits, PATIENCE), prefixes);
+        let mut report = report.ok_or_else(status::stopped)?;
         if is_unconfirmed {
             report.incomplete.push("no quorum has confirmed that this member's data is current".to_owned());
         }
@@ -65,7 +76,9 @@ impl problems_server::Problems for ProblemsService {
             .await
             .map_err(|_| status::stopped())?;
         response.header = Some(self.headers.at(self.store.revision()));
-        Ok(Response::new(response))
+        response.applying_percent = load.applying_percent();
+        response.busiest_clients = if is_root { self.metrics.callers.busiest() } else { Vec::new() };
+        Ok(Response::new(ListProblemsResponse { largest_prefixes, lease_owners, ..response }))
     }
 
     async fn status(&self, _: Request<MemberStatusRequest>) -> Result<Response<MemberStatus>, Status> {
@@ -126,11 +139,11 @@ fn select(report: &Report, view: &View, author: &Author, has_explained: bool) ->
     ListProblemsResponse {
         includes_failures: true,
         applies_limits: true,
-        header: None,
         problems,
         incomplete: report.incomplete.iter().cloned().chain(cut).collect(),
         checked_unix_ms: report.checked_unix_ms().cast_signed(),
         member_unchecked: !report.is_own_check_complete,
         restricted: !(sees_hosts && has(claims::to_list(ELECTION, "")) && has(claims::to_list_jobs())),
+        ..ListProblemsResponse::default()
     }
 }

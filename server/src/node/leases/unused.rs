@@ -43,7 +43,7 @@ impl Leases {
     /// Proposes the revocation. Apply refuses it if the lease has received a key meanwhile.
     async fn revoke_if_unused(&self, id: LeaseId) {
         let operation = Some(Operation::LeaseRevoke(LeaseRevoke { id: id.0, if_unused: true }));
-        if let Err(error) = self.writer.write(Command { operation, ..Command::default() }).await {
+        if let Err(error) = self.writer.write_internal(Command { operation, ..Command::default() }).await {
             tracing::debug!(?error, lease = id.0, "cannot revoke an unused lease");
         }
     }

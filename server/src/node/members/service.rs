@@ -184,10 +184,10 @@ fn encode_refusal(refused: Refused) -> Refusal {
 
 fn encode_member(member: &Member) -> StoredMember {
     let Member { id, name, peer_urls, client_urls, is_learner } = member.clone();
-    StoredMember { id, name, client_urls, peer_urls, is_learner }
+    StoredMember { id, name, client_urls, peer_urls, is_learner, ..StoredMember::default() }
 }
 
 fn decode_member(stored: StoredMember) -> Member {
-    let StoredMember { id, name, client_urls, peer_urls, is_learner } = stored;
+    let StoredMember { id, name, client_urls, peer_urls, is_learner, .. } = stored;
     Member { id, name, peer_urls, client_urls, is_learner }
 }

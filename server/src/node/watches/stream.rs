@@ -7,12 +7,14 @@ use parking_lot::Mutex;
 use tenure_proto::internal::Author;
 use tenure_state::{
     AuthRefusal, CreateError, Created, Delivery, Event, Fatal, HistoryRequest, Interval, Previous, Pull,
-    StreamId, WatchId, WatchSpec,
+    StreamId, WatchId, WatchSpec, Watchers,
 };
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
-use super::{Next, Watches};
+use super::shares::STREAM_BYTES;
+use super::{Hub, Next, WatchClass, Watches};
+use crate::budget::Client;
 use crate::node::history;
 use crate::runtime::{bulk, offload};
 
@@ -30,6 +32,8 @@ pub struct WatchStream {
     id: StreamId,
     waker: Arc<Notify>,
     author: Option<Author>,
+    /// The limit and the connection that its watchers count against.
+    account: Option<(WatchClass, Client)>,
     /// Never locked together with the hub or the machine.
     state: Mutex<State>,
 }
@@ -59,7 +63,7 @@ struct PermissionCheck {
 }
 
 impl WatchStream {
-    pub(super) fn open(watches: Watches, author: Option<Author>) -> WatchStream {
+    pub(super) fn open(watches: Watches, author: Option<Author>, class: Option<WatchClass>) -> WatchStream {
         let waker = Arc::new(Notify::new());
         let mut hub = watches.hub.lock();
         let id = hub.watchers.open_stream();
@@ -68,7 +72,28 @@ impl WatchStream {
 
         let state =
             Mutex::new(State { checked_auth_changes: *watches.auth_changes.borrow(), ..State::default() });
-        WatchStream { watches, id, waker, author, state }
+        let account = class.map(|class| (class, Client::current()));
+        WatchStream { watches, id, waker, author, account, state }
+    }
+
+    /// Runs `change`, which creates or cancels watchers, and accounts for their memory.
+    fn change_watchers<T>(&self, hub: &mut Hub, change: impl FnOnce(&mut Watchers) -> T) -> T {
+        let before = self.memory_bytes(hub);
+        let result = change(&mut hub.watchers);
+        let after = self.memory_bytes(hub);
+        self.account_for(hub, before, after);
+        result
+    }
+
+    fn memory_bytes(&self, hub: &Hub) -> usize {
+        let bytes = hub.watchers.memory_bytes(self.id);
+        if bytes == 0 { 0 } else { bytes + STREAM_BYTES }
+    }
+
+    fn account_for(&self, hub: &mut Hub, before: usize, after: usize) {
+        if let Some((class, client)) = &self.account {
+            hub.shares[*class as usize].update(client, before, after);
+        }
     }
 
     /// Creates a watcher, if the stream's user may read its keys. It is cancelled as compacted if it
@@ -87,7 +112,13 @@ impl WatchStream {
             access.and_then(|access| access.check_read(&spec.interval)).map_err(CreateError::Denied)?;
             machine.floor_after_loss(spec.start).filter(|_| !is_resumed)
         };
-        self.watches.hub.lock().watchers.create_with_floor(self.id, spec, floor)
+
+        let mut hub = self.watches.hub.lock();
+        if let Some((class, client)) = &self.account {
+            let of_stream = if self.memory_bytes(&hub) == 0 { STREAM_BYTES } else { 0 };
+            hub.shares[*class as usize].check(client, of_stream + spec.memory_bytes() as usize)?;
+        }
+        self.change_watchers(&mut hub, |watchers| watchers.create_with_floor(self.id, spec, floor))
     }
 
     /// Checks the next batch of watchers, and cancels those whose keys the user may no longer read.
@@ -130,14 +161,15 @@ impl WatchStream {
             }
         }
 
-        let mut hub = self.watches.hub.lock();
-        denied.retain(|(watch_id, _)| hub.watchers.cancel(self.id, *watch_id));
+        self.change_watchers(&mut self.watches.hub.lock(), |watchers| {
+            denied.retain(|(watch_id, _)| watchers.cancel(self.id, *watch_id));
+        });
         denied
     }
 
     /// Cancels a watcher. Returns false if it does not exist.
     pub fn cancel(&self, id: WatchId) -> bool {
-        self.watches.hub.lock().watchers.cancel(self.id, id)
+        self.change_watchers(&mut self.watches.hub.lock(), |watchers| watchers.cancel(self.id, id))
     }
 
     /// Returns whether the stream has no watcher, and no denial left to report.
@@ -303,6 +335,8 @@ impl Drop for WatchStream {
     fn drop(&mut self) {
         self.watches.update(|hub| {
             hub.wakers.remove(&self.id);
+            let bytes = self.memory_bytes(hub);
+            self.account_for(hub, bytes, 0);
             // A stream with many watchers is closed in steps by the hub's task.
             let is_closed = hub.watchers.close_stream_partly(self.id, REMOVALS_ON_DROP);
             if !is_closed {

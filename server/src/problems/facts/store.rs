@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use tenure_proto::internal::MemberFacts;
-use tenure_state::Revision;
+use tenure_proto::internal::{MemberFacts, MemoryFacts};
+use tenure_state::{Machine, Revision};
 
 use crate::metrics::{Gauge, Registry};
 use crate::node::{DatabaseSize, EventClass, Node, View, Watches};
@@ -13,6 +13,9 @@ pub struct StoreMetrics {
     watches: Watches,
     quota_bytes: u64,
     compacts_when_full: bool,
+    own_memory_bytes: u64,
+    memory_bytes: Gauge,
+    memory_limit_bytes: Gauge,
     keys: Gauge,
     revision: Gauge,
     compacted: Gauge,
@@ -50,6 +53,15 @@ impl StoreMetrics {
             watches: node.watches.clone(),
             quota_bytes: node.quota.bytes_max().unwrap_or(0),
             compacts_when_full: node.quota.compacts_when_full(),
+            own_memory_bytes: node.quota.own_memory_bytes(),
+            memory_bytes: gauge(
+                "tenure_data_memory_bytes",
+                "Memory that keys, their history and leases count for.",
+            ),
+            memory_limit_bytes: gauge(
+                "tenure_data_memory_limit_bytes",
+                "Memory of the data at which writes are rejected; 0 means no limit.",
+            ),
             keys: gauge("etcd_debugging_mvcc_keys_total", "Number of keys."),
             revision: gauge("etcd_debugging_mvcc_current_revision", "Current revision of the store."),
             compacted: gauge(
@@ -88,6 +100,19 @@ impl StoreMetrics {
         }
     }
 
+    fn memory(&self, machine: &Machine) -> MemoryFacts {
+        let memory = machine.memory_use();
+        self.memory_bytes.set(memory.total() as f64);
+        self.memory_limit_bytes.set(machine.members().memory_bytes_max().unwrap_or(0) as f64);
+        MemoryFacts {
+            key_bytes: memory.keys,
+            history_bytes: memory.history,
+            lease_bytes: memory.leases,
+            own_limit_bytes: self.own_memory_bytes,
+            cluster_limit_bytes: machine.members().memory_limit().unwrap_or(0),
+        }
+    }
+
     /// Sets the metrics of the store, the state machine and the watchers. Holds the machine's lock
     /// only to read counters.
     pub fn update(&self, facts: &mut MemberFacts) {
@@ -104,6 +129,7 @@ impl StoreMetrics {
             let size = DatabaseSize::of(&machine);
             facts.data_bytes = size.total;
             facts.live_bytes = size.live;
+            facts.memory = Some(self.memory(&machine));
             self.bytes.set(size.total as f64);
             self.in_use_bytes.set(size.total as f64);
             self.live_bytes.set(size.live as f64);

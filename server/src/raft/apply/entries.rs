@@ -154,7 +154,11 @@ impl StateMachine {
         let mut execution = Execution::new(to_position(&origin.log_id), command);
         let mut effort = Effort::STEP;
         let is_ready = batch.step(&mut execution, &mut effort).map_err(io::Error::other)?;
-        self.budget.spend(Effort::STEP.0 - effort.0);
+        let work = Effort::STEP.0 - effort.0;
+        self.budget.spend(work);
+        if self.costliest.as_ref().is_none_or(|(most, _)| work > *most) {
+            self.costliest = Some((work, proposal));
+        }
         if is_ready {
             return Ok(origin.applied(batch.finish(execution)));
         }

@@ -14,6 +14,9 @@ use crate::auth::AuthRefusal;
 use crate::interval::Interval;
 use crate::revision::Revision;
 
+/// Memory of an idle watcher, without its keys.
+const WATCHER_BYTES: usize = 320;
+
 /// A client's request for a watcher.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchSpec {
@@ -45,6 +48,12 @@ impl WatchSpec {
             prev_kv: false,
             fragment: false,
         }
+    }
+
+    /// Returns the memory that its watcher takes while it is idle.
+    pub fn memory_bytes(&self) -> u32 {
+        let (key, range_end) = self.interval.as_request();
+        u32::try_from(WATCHER_BYTES + 2 * (key.len() + range_end.len())).unwrap_or(u32::MAX)
     }
 }
 
@@ -82,9 +91,10 @@ pub enum CreateError {
     NegativeStart,
     EmptyRange,
     DuplicateId,
-    TooMany {
-        limit: usize,
-    },
+    /// The member has no memory left for watchers.
+    TooMany,
+    /// The connection has used up its share of that memory.
+    TooManyOnConnection,
     /// The stream's user may not read the range.
     Denied(AuthRefusal),
 }
@@ -95,9 +105,12 @@ impl fmt::Display for CreateError {
             CreateError::NegativeStart => f.write_str(EtcdError::Compacted.text()),
             CreateError::EmptyRange => f.write_str(EtcdError::EmptyWatchRange.text()),
             CreateError::DuplicateId => f.write_str(EtcdError::DuplicateWatchId.text()),
-            CreateError::TooMany { limit } => {
-                write!(f, "this member has reached its limit of {limit} watchers; use another member")
+            CreateError::TooMany => {
+                f.write_str("this member has reached its limit of watchers; use another member")
             }
+            CreateError::TooManyOnConnection => f.write_str(
+                "this connection has reached its limit of watchers; cancel those that are not needed",
+            ),
             CreateError::Denied(refusal) => f.write_str(refusal.error().text()),
         }
     }
@@ -120,8 +133,6 @@ impl Watchers {
         spec: &WatchSpec,
         floor: Option<Revision>,
     ) -> Result<Created, CreateError> {
-        let limit = self.limits.watchers;
-        let used = self.watchers.len();
         let stream = self.stream(id).expect("the caller opened this stream and has not closed it");
 
         if spec.start.0 < 0 {
@@ -134,9 +145,6 @@ impl Watchers {
         let is_taken = spec.watch_id != WatchId(0) && stream.watchers.contains_key(&spec.watch_id);
         if is_taken || spec.watch_id == WatchId::ALL {
             return Err(CreateError::DuplicateId);
-        }
-        if used >= limit {
-            return Err(CreateError::TooMany { limit });
         }
 
         let watch_id = match spec.watch_id {
@@ -152,6 +160,7 @@ impl Watchers {
         }
         let stream = self.streams.get_mut(id.slot).expect("the stream is open");
         stream.watchers.insert(watch_id, slot);
+        stream.memory_bytes += watcher.memory_bytes as usize;
         stream.latest_start = stream.latest_start.max(spec.start);
         self.slots = self.slots.max(slot + 1);
         // A watcher that starts in the past has history or a cancellation to send at once.
@@ -187,6 +196,7 @@ impl Watchers {
                 id: watch_id,
                 group,
                 group_index,
+                memory_bytes: spec.memory_bytes(),
                 start: spec.start,
                 cursor: if spec.start == Revision(0) { current.next() } else { spec.start },
                 pending: VecDeque::new(),

@@ -32,6 +32,7 @@ pub(super) struct Watcher {
     pub group: Group,
     /// Position in its group's list.
     pub group_index: u32,
+    pub memory_bytes: u32,
     /// Requested start revision; 0: from the creation on.
     pub start: Revision,
     pub cursor: Revision,

@@ -20,7 +20,6 @@ const SMALL: Limits = Limits {
     batch_bytes: 1 << 20,
     step_cost: 1_000,
     fragment_bytes: 200,
-    watchers: 100,
 };
 
 enum Op {
@@ -295,14 +294,15 @@ fn watch_from_compacted_revision_is_created_then_canceled() {
 }
 
 #[test]
-fn watcher_beyond_limit_is_rejected() {
-    let mut hub = Hub::new(Limits { watchers: 1, ..SMALL });
+fn stream_counts_the_memory_of_its_watchers_with_their_keys() {
+    let mut hub = Hub::new(SMALL);
     let stream = hub.watch(key("a"));
-    let error = hub.watchers.create(stream, &key("a")).unwrap_err();
-    assert_eq!(error, CreateError::TooMany { limit: 1 });
+    let short = hub.watchers.memory_bytes(stream);
+    hub.watchers.create(stream, &key(&"a".repeat(1_001))).unwrap();
+    assert_eq!(hub.watchers.memory_bytes(stream), 2 * short + 2_000);
 
-    hub.watchers.cancel(stream, WatchId(0));
-    assert!(hub.watchers.create(stream, &key("a")).is_ok());
+    hub.watchers.cancel(stream, WatchId(1));
+    assert_eq!(hub.watchers.memory_bytes(stream), short);
 }
 
 // Cancellation.

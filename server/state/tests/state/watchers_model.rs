@@ -108,7 +108,6 @@ fn limits() -> impl Strategy<Value = Limits> {
             batch_bytes: 400,
             step_cost,
             fragment_bytes,
-            watchers: 1_000,
         },
     )
 }

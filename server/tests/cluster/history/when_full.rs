@@ -16,12 +16,14 @@ fn only_the_oldest_history_is_compacted_after_a_restart() {
 
     server.kill();
     server.restart();
-    for _ in 0..8 {
+    for _ in 0..14 {
         put(&server, 0, 10_000).unwrap();
     }
+    assert_eq!(quota_compactions(&server), 0, "recent history stays until a write lacks room");
+    put(&server, 0, 10_000).unwrap();
 
     wait_until_compacted(&server, revisions[5]);
-    assert!(!is_compacted(&server, revisions[15]));
+    assert!(!is_compacted(&server, revisions[25]));
     crate::cluster::support::wait_for_log(&server, "compacted the oldest history");
     assert_eq!(quota_compactions(&server), 1);
 }

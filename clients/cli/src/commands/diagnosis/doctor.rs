@@ -3,6 +3,7 @@
 mod checks;
 mod earlier;
 mod endpoints;
+mod load;
 mod overview;
 mod problems;
 mod report;
@@ -34,6 +35,7 @@ Says whether the cluster serves, and then lists the problems, causes before thei
 status of every member, also without a quorum, and changes nothing. The JSON output has every
 problem and the members' figures, but no keys or values, so it can go into a bug report.
 Overdue and failed jobs are findings too, with their names if the user may read all jobs.
+Shows root the busiest clients and the largest prefixes, except in JSON.
 Shows the origin and the number of keys of each cluster that it finds, and judges each by itself.
 
 Exits with 0 if there are no findings, with 1 if there are, and with 3 if no member is reachable.
@@ -99,6 +101,7 @@ impl Doctor {
                 for cluster in clusters {
                     output::print_line(&escape(&Summary::new(cluster).to_string()))?;
                 }
+                listed.load.lines().iter().try_for_each(|line| output::print_line(line))?;
             }
             Format::Json => {
                 let members = clusters.clone().flat_map(|cluster| {
@@ -180,6 +183,7 @@ impl Doctor {
             }
         }
 
+        listed.load.explain(&mut all);
         // The loss of the quorum explains why members wait, so it comes before them.
         all.sort_by_key(|finding| (finding.severity, finding.code == "member-waiting"));
         (all, others)

@@ -34,7 +34,8 @@ values must not have been compacted.
 for deleted keys.
 
 With --yes, the exit code is 1 if a key had changed or could not be written, or if all keys were
-skipped. After an interruption, rerun the command to continue.
+skipped. After an interruption, rerun the command to continue. If the previous values have been
+compacted meanwhile, the command instead waits for room in a full store, and ends only at a second signal.
 
 Examples:
   tenure get config/ --prefix --author

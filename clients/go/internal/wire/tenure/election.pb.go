@@ -3454,7 +3454,7 @@ type ElectionPolicy struct {
 	// Only candidates with all of these labels can be elected or be the target of a transfer.
 	RequiredLabels map[string]string `protobuf:"bytes,7,rep,name=required_labels,json=requiredLabels,proto3" json:"required_labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// A term starts only when this many eligible candidates with different ids have reported a final
-	// rank, and the greatest rank wins. Priority decides only among equal ranks. 0 to 1,000; 0: no
+	// rank, and the greatest rank wins. Priority decides only among equal ranks. 0 to 64; 0: no
 	// quorum. A new policy without this field keeps the quorum, so that a client that does not know it
 	// cannot remove it. A new quorum needs `replicas`, and cannot be combined with preemption.
 	Quorum *int64 `protobuf:"varint,8,opt,name=quorum,proto3,oneof" json:"quorum,omitempty"`

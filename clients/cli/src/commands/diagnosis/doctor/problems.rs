@@ -8,6 +8,7 @@ use tenure_problems::{self as rules, Code, members};
 use tenure_proto::tenure::v1::{ListProblemsRequest, ListProblemsResponse, Problem, ProblemLimits};
 
 use super::checks::{CHECK_LINKS, Finding, is_of_cluster, warning};
+use super::load::Load;
 use super::overview::{Cluster, Member};
 use super::report::{CALL_TIMEOUT, Report};
 use super::{earlier, text};
@@ -27,6 +28,7 @@ pub struct Listed {
     pub incomplete: Vec<String>,
     /// The user may not read all subjects.
     pub is_restricted: bool,
+    pub load: Load,
     /// The members that serve, but have not checked themselves and their links.
     unchecked: Vec<Finding>,
 }
@@ -56,12 +58,17 @@ impl Listed {
             let status = member.report.as_ref().ok().map(|report| &report.status);
             std::cmp::Reverse(status.map(|status| (status.leader == member.id, status.raft_applied_index)))
         });
-        let calls = members.iter().map(async |member| {
+        let calls = members.iter().enumerate().map(async |(rank, member)| {
             if member.is_waiting() {
                 return Err("it does not serve".to_owned());
             }
             let report = member.report.as_ref().map_err(|_| "it cannot be queried")?;
-            let call = tokio::time::timeout(CALL_TIMEOUT, fetch(endpoints, &report.address, limits));
+            let request = ListProblemsRequest {
+                limits: Some(limits),
+                include_prefixes: rank == 0,
+                ..Default::default()
+            };
+            let call = tokio::time::timeout(CALL_TIMEOUT, fetch(endpoints, &report.address, request));
             call.await.map_err(|_| "the request timed out")?
         });
 
@@ -83,6 +90,7 @@ impl Listed {
                     continue;
                 }
             };
+            self.load.add(&label, &mut list);
             if list.member_unchecked {
                 self.unchecked.push(unchecked(format!("member {label}: {}", list.incomplete.join("; "))));
             }
@@ -205,10 +213,9 @@ fn unchecked(problem: String) -> Finding {
 async fn fetch(
     endpoints: &Endpoints,
     address: &str,
-    limits: ProblemLimits,
+    request: ListProblemsRequest,
 ) -> Result<ListProblemsResponse, String> {
     let channel = endpoints.connect_to(address).await.map_err(|_| "cannot connect or authenticate")?;
-    let request = ListProblemsRequest { limits: Some(limits), ..Default::default() };
     let response = ProblemsClient::new(channel).list(request).await;
     let mut list = response.map_err(|status| status.message().to_owned())?.into_inner();
     list.problems.iter_mut().for_each(earlier::complete);

@@ -61,7 +61,8 @@ impl Report {
         let authenticated = match login {
             Ok(Err(failure)) if failure.may_be_caused_by_tls() => {
                 return Err(Failure::failed(format!(
-                    "{address} closed the connection ({failure}); if it is a proxy, pass the members in --endpoints"
+                    "{address} closed the connection ({failure}); a member does that at its limit of connections, \
+                     and logs it; if it is a proxy, pass the members in --endpoints"
                 )));
             }
             Ok(result) => result?,
