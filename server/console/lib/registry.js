@@ -4,7 +4,7 @@ import { bar } from "./charts.js";
 import { below } from "./keys.js";
 import { loadPages } from "./lists.js";
 import { labelTexts } from "./parts.js";
-import { condition } from "./problems.js";
+import { condition, currentReport } from "./problems.js";
 import { word } from "./text.js";
 
 /** @typedef {import("../main.js").Context} Context */
@@ -76,6 +76,18 @@ export async function loadServices({ cluster, permissions }, signal, scopes = pe
 
   const names = new Set([...listed.keys(), ...instances.keys()]);
   return { items: [...names].map((name) => serviceOf(name, instances.get(name) ?? [], listed.get(name), isCut)), isCut };
+}
+
+/**
+ * Adds the services that only a problem names, such as one whose instances have all been stopped.
+ *
+ * @param {Service[]} services
+ * @returns {Service[]}
+ */
+export function withReportedServices(services) {
+  const reported = new Set(currentReport()?.problems.filter(({ kind }) => kind === "service").map(({ name }) => name));
+  for (const { name } of services) reported.delete(name);
+  return [...services, ...[...reported].map((name) => serviceOf(name, []))];
 }
 
 /**

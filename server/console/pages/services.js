@@ -6,7 +6,7 @@ import { History } from "../lib/history.js";
 import { below } from "../lib/keys.js";
 import { URGENCY, asCommand, chips, empty, facts, labelTexts, link, listed, state, time, unbroken } from "../lib/parts.js";
 import { conditionState } from "../lib/problems.js";
-import { countsOf, healthBar, hostAndPort, instanceKind, instanceText, loadServices, serviceCondition, serviceOf, servingOf, shares, trafficShare } from "../lib/registry.js";
+import { countsOf, healthBar, hostAndPort, instanceKind, instanceText, loadServices, serviceCondition, serviceOf, servingOf, shares, trafficShare, withReportedServices } from "../lib/registry.js";
 import { Table } from "../lib/table.js";
 import { byName, count, span } from "../lib/text.js";
 import { checkState, instanceActions, instancePage, instanceState, loadChecks } from "./instance.js";
@@ -52,8 +52,9 @@ export function services(context) {
         changed();
       }),
     view() {
+      const shown = withReportedServices(known);
       return [
-        known.length > 0 ? table.view(known) : empty("No services. ", h("code", {}, "tenure register NAME --port PORT -- COMMAND"), " adds an instance."),
+        shown.length > 0 ? table.view(shown) : empty("No services. ", h("code", {}, "tenure register NAME --port PORT -- COMMAND"), " adds an instance."),
         isCut && h("p", { class: "quiet" }, "There are too many instances to load all. Some services lack their labels and warnings here."),
         asCommand(cluster.address, ["ls", "services"], "/v1/registry/services"),
       ];

@@ -89,6 +89,8 @@ STATES: list[tuple[str, Cause]] = [
     ("ApplyBehind", problem("member-lagging")),
     ("ElectionsWithoutLeader", problem("election-vacant", "error")),
     ("ElectionsDegraded", problem("election-degraded")),
+    ("WorkStopped", problem("service-stopped")),
+    ("ApiConflict", problem("lock-api-conflict", "error")),
     ("ServicesProtected", problem("service-protected", "error")),
     ("DiskStalled", problem("slow-disk", "error")),
     ("DatabaseQuotaLowSpace", problem("low-space")),

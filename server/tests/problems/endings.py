@@ -104,7 +104,12 @@ class Cell:
                 self.start(identity)
             else:
                 self.end(self.processes.pop(identity), action)
-            wait_for(set(self.processes), self.present)
+            try:
+                wait_for(set(self.processes), self.present)
+            except AssertionError as error:
+                exits = {identity: process.poll() for identity, process in self.processes.items()}
+                error.add_note(f"in {self.name}, after `{step}`; exit codes: {exits}")
+                raise
 
     def start(self, identity: str) -> None:
         environment = os.environ | {"PYTHONPATH": str(ROOT / "clients/python/src")}
@@ -126,7 +131,7 @@ class Cell:
             found = self.stage.call("/v1/registry/lookup", services={"service": self.name})
             return {instance["registration"]["id"] for instance in found.get("instances", [])}
 
-        state = self.stage.call("/v1/elections/leader", name=self.name)
+        state = self.stage.call("/v1/elections/leader", name=self.name, detail=True)
         leader = [] if state.get("vacant") else [state["term"]["leader"]]
         return {candidate["id"] for candidate in [*leader, *state.get("candidates", [])]}
 
