@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures::stream::{self, FuturesUnordered};
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use tenure_client::{Client, Locked};
+use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use tenure_grpc::etcdserverpb::{kv_client::KvClient, lease_client::LeaseClient, watch_client::WatchClient};
 use tenure_grpc::tenure_v1::{
     locks_client::LocksClient, registry_client::RegistryClient, sessions_client::SessionsClient,
@@ -17,8 +18,8 @@ use tenure_harness::{Cluster, Server, eventually, long};
 use tenure_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use tenure_proto::etcdserverpb::*;
 use tenure_proto::tenure::v1::{
-    AcquireLockRequest, CloseSessionRequest, DeregisterRequest, Health, LockSpec, OpenSessionRequest,
-    RegisterRequest, Registration,
+    AcquireLockRequest, CloseSessionRequest, DeregisterRequest, Health, KillSessionRequest, LockSpec,
+    OpenSessionRequest, RegisterRequest, Registration,
 };
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
@@ -476,4 +477,43 @@ async fn prefix_without_a_separator_counts_all_keys_that_its_deletion_would_remo
 
     let report = doctor(&server);
     assert!(report.contains("  job: 2001 keys"), "{report}");
+}
+
+/// Returns the number of log entries that overlapping kills of one session with many locks write.
+async fn entries_of_kills(calls: usize) -> u64 {
+    let server = Server::start();
+    let channel = connect(&server).await;
+    let session = Leak::Sessions.add(channel.clone(), 0).await.unwrap();
+    let acquire = |number: u32| {
+        let locks = vec![LockSpec { name: format!("lock/{number}"), ..Default::default() }];
+        let request =
+            AcquireLockRequest { locks, session_id: session, owner_id: "o".to_owned(), ..Default::default() };
+        let mut client = LocksClient::new(channel.clone());
+        async move { client.acquire(request).await.map(drop) }
+    };
+    stream::iter(0..1_000).map(acquire).buffer_unordered(CALLS_IN_FLIGHT).try_collect::<()>().await.unwrap();
+
+    let last_index = async || {
+        MaintenanceClient::new(channel.clone())
+            .status(StatusRequest {})
+            .await
+            .unwrap()
+            .into_inner()
+            .raft_index
+    };
+    let kill = async |_| {
+        let request = KillSessionRequest { session, ..Default::default() };
+        SessionsClient::new(channel.clone()).kill(request).await.unwrap();
+    };
+    let before = last_index().await;
+    futures::future::join_all((0..calls).map(kill)).await;
+    last_index().await - before
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes too long for the default run"]
+async fn repeated_kill_writes_no_more_than_the_first() {
+    let (one, two) = (entries_of_kills(1).await, entries_of_kills(2).await);
+    eprintln!("one kill wrote {one} entries, and two wrote {two}");
+    assert!(two <= 2 * one + one / 10);
 }
