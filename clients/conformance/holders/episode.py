@@ -129,7 +129,7 @@ class Episode:
             for one in self.jobs if action in ("transfer", "preempt") else affected:
                 self.history.note("excused", action, one.id)
 
-        await resource.revoke(action, holder, skip_delay, job.request.delay if job else 0)
+        await resource.revoke(action, holder, skip_delay, job.request.delay if job else 0, self.attempt)
 
     async def disagreement(self) -> tuple[str, str] | None:
         """Compare the server's holders and waiters with the jobs. Return a rule and a description."""

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from .api import Message
-from .history import Event, History, now
+from .history import Event, History, assume, now
 from .members import Cluster
 
 #: Each way to take a grant away, with a mode to which it applies.
@@ -81,8 +81,10 @@ class Resource:
         revision = int(response["header"]["revision"])
         self.history.events.append(Event(now(), "", "capacity", revision, text=str(capacity)))
 
-    async def revoke(self, action: str, holder: Entry, skip_delay: bool = False, delay: int = 0) -> None:
-        """Start a revocation. A transfer or preemption takes effect after a second."""
+    async def revoke(
+        self, action: str, holder: Entry, skip_delay: bool = False, delay: int = 0, deadline_s: int = 1
+    ) -> None:
+        """Start a revocation. A transfer takes effect after `deadline_s`, and a preemption after a second."""
         if action == "break":
             delay_end = now() + delay * CERTAIN
             response = await self.call("locks/break", skip_delay=skip_delay, **holder.identity())
@@ -95,7 +97,10 @@ class Resource:
         elif action == "depose":
             await self.call("elections/depose", token=holder.token, skip_delay=skip_delay)
         elif action == "transfer":
-            transfer = {"transfer_id": str(holder.token), "to_candidate_id": SUCCESSOR, "deadline_s": 1}
-            await self.call("elections/transfer", force=True, skip_delay=skip_delay, **transfer)
+            transfer = {"transfer_id": str(holder.token), "to_candidate_id": SUCCESSOR, "force": True}
+            response = await self.call(
+                "elections/transfer", skip_delay=skip_delay, deadline_s=deadline_s, **transfer
+            )
+            assume(response.get("reason") != "TARGET_UNHEARD", "the successor did not answer in time")
         else:
             await self.call("elections/policy", set={"preemption": "GRACEFUL", "preemption_grace_s": 1})

@@ -124,9 +124,10 @@ async def barrier(action: str, mode: str, episode: Episode) -> None:
 
     deadline = now() + ttl * CERTAIN
     assume(vouches(await holder.renew(), grant), "the holder expired before the revocation")
-    revocation = asyncio.create_task(resource.revoke(action, grant))
-    while not (await asyncio.wait([revocation], timeout=1.5))[0]:
-        # A transfer starts only once its target has renewed.
+    # A transfer's questions get half of its deadline, and noticing a renewal takes over a second.
+    revocation = asyncio.create_task(resource.revoke(action, grant, deadline_s=3 + episode.attempt))
+    while not (await asyncio.wait([revocation], timeout=0.1))[0]:
+        # The target answers a transfer's question with a renewal.
         await successor.renew()
     await revocation
     observed = False
