@@ -166,7 +166,8 @@ def check_table(stage: Stage, cells: list[Cell]) -> None:
     stage.expect(*errors, *warnings)
 
     expected = {subject.split()[1] for subject in errors + warnings}
-    fired = 'count_over_time(ALERTS{alertstate="firing", code!=""}[1h])'
+    # Alerts have no delay here, so a member may raise one while the clocks jump or the machine is busy.
+    fired = 'count_over_time(ALERTS{alertstate="firing", code=~"(election|service|host)-.*"}[1h])'
     wait_for(expected, lambda: {labels.get("name") for labels in stage.query(fired)})
 
     stage.advance_to(24 * 60)
