@@ -35,12 +35,13 @@ pub use when_full::WhenFull;
 const PUT_OVERHEAD: u64 = 256;
 /// The alarm is cleared when less than this share of the quota is used, in tenths.
 const LOW_WATER_TENTHS: u64 = 9;
-/// The same for the limit of memory, in percent. It lies above the data for which a grace was given.
+/// The alarm is cleared only below this percentage of the limit of memory. Data that was too large at an
+/// upgrade takes ten elevenths of its raised limit, so a lower percentage would keep the alarm raised.
 const MEMORY_LOW_WATER_PERCENT: u64 = 95;
 /// A member's small puts in flight may add up to the quota divided by this, and so may its large ones.
 /// They are not counted yet, so the data can exceed the quota by that much.
 const IN_FLIGHT_DIVISOR: u64 = 100;
-/// The same for the limit of memory.
+/// The puts in flight may also not exceed the member's memory for data divided by this.
 const IN_FLIGHT_MEMORY_DIVISOR: u64 = 50;
 /// Interval between checks while the alarm is raised.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -18,7 +18,7 @@ const V2_EVENTS: usize = 1_000;
 #[derive(Clone, Debug, Default)]
 pub struct HistorySizes {
     pub clients: Growth,
-    /// The same history, by the memory that it counts for.
+    /// The history of clients' keys, measured in bytes of memory instead of stored bytes.
     pub clients_memory: Growth,
     /// Includes the v2 tree.
     pub internal: Growth,
