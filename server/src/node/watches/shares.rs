@@ -1,7 +1,7 @@
 //! Limits the memory of clients' watchers, and shares it among their connections.
 
 use std::collections::HashMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use tenure_state::CreateError;
 
@@ -31,6 +31,14 @@ pub(super) struct Shares {
     has_refused: bool,
 }
 
+/// The memory that the watchers of one host take.
+struct HostUse {
+    bytes: usize,
+    connections: usize,
+    /// The bytes and the address of the host's largest connection.
+    largest: (usize, SocketAddr),
+}
+
 impl Shares {
     pub fn new(bytes_max: usize) -> Shares {
         Shares { bytes_max, used: 0, by_connection: HashMap::new(), has_refused: false }
@@ -50,11 +58,26 @@ impl Shares {
         };
 
         if !std::mem::replace(&mut self.has_refused, true)
-            && let Some((bytes, Some(remote))) = self.by_connection.values().max()
+            && let Some(HostUse { bytes, connections, largest: (_, remote) }) = self.largest_host()
         {
-            tracing::warn!(%remote, bytes, "refusing watchers; this connection has the most watchers");
+            tracing::warn!(%remote, connections, bytes, "refusing watchers; this host has the most watchers");
         }
         Err(refusal)
+    }
+
+    /// Returns the host whose connections take the most memory together, because a client may leak
+    /// connections that have one watcher each.
+    fn largest_host(&self) -> Option<HostUse> {
+        let mut hosts: HashMap<IpAddr, HostUse> = HashMap::new();
+        for &(bytes, address) in self.by_connection.values() {
+            let Some(address) = address else { continue };
+            let unused = HostUse { bytes: 0, connections: 0, largest: (0, address) };
+            let host = hosts.entry(address.ip()).or_insert(unused);
+            host.bytes += bytes;
+            host.connections += 1;
+            host.largest = host.largest.max((bytes, address));
+        }
+        hosts.into_values().max_by_key(|host| host.bytes)
     }
 
     /// Records that the memory of one of a connection's streams has changed.
@@ -92,6 +115,18 @@ mod tests {
             shares.update(connection, taken, taken + 10);
             taken += 10;
         }
+    }
+
+    #[test]
+    fn host_with_many_small_connections_is_named_before_a_larger_connection() {
+        let mut shares = Shares::new(1_000);
+        shares.by_connection.insert(0, (30, Some(([10, 0, 0, 1], 1).into())));
+        for port in 1..=5 {
+            shares.by_connection.insert(port.into(), (10, Some(([10, 0, 0, 2], port).into())));
+        }
+
+        let HostUse { bytes, connections, largest: (_, remote) } = shares.largest_host().unwrap();
+        assert_eq!((remote.ip(), connections, bytes), ([10, 0, 0, 2].into(), 5, 50));
     }
 
     #[test]
