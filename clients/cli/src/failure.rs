@@ -69,7 +69,10 @@ const REMEDIES: [(&str, &str); 10] = [
     (EtcdError::RootRoleMissing.text(), "grant it with `tenure user grant root root`"),
     (EtcdError::Compacted.text(), "the history is already compacted to that revision or a later one"),
     (EtcdError::FutureRevision.text(), "`tenure endpoint status` shows the current revision"),
-    (EtcdError::NoSpace.text(), "delete keys and run `tenure compact`, or raise --quota-backend-bytes"),
+    (
+        EtcdError::NoSpace.text(),
+        "delete keys and run `tenure compact`, or raise --quota-backend-bytes or the memory; `tenure doctor` says which is full",
+    ),
     (
         EtcdError::Unhealthy.text(),
         "the change could cost the quorum; `tenure doctor` shows the members to start or remove first",

@@ -41,16 +41,28 @@ impl Group {
     fn bytes(&self) -> u64 {
         self.memory_bytes + self.stored_bytes
     }
+
+    /// Returns the greater of the shares that the group takes of these limits, times their product.
+    fn share(&self, memory_limit: u64, stored_limit: u64) -> u128 {
+        let product = |bytes: u64, other_limit: u64| u128::from(bytes) * u128::from(other_limit);
+        product(self.memory_bytes, stored_limit).max(product(self.stored_bytes, memory_limit))
+    }
 }
 
-#[derive(Default)]
 pub struct LargestPrefixes {
+    memory_limit: u64,
+    stored_limit: u64,
     /// The prefixes of the latest key, the shortest first.
     open: Vec<Group>,
     largest: Vec<Group>,
 }
 
 impl LargestPrefixes {
+    /// Starts a list that ranks each prefix by the greater of its shares of these limits, in bytes.
+    pub fn new(memory_limit: u64, stored_limit: u64) -> LargestPrefixes {
+        LargestPrefixes { memory_limit, stored_limit, open: Vec::new(), largest: Vec::new() }
+    }
+
     /// Adds a key, which may be a deleted one. Keys must be added in order.
     pub fn add(&mut self, key: &[u8], is_live: bool, memory_bytes: u64, stored_bytes: u64) {
         let shared =
@@ -88,7 +100,7 @@ impl LargestPrefixes {
             }
             if group.bytes() >= LISTED_BYTES_MIN && group.part_bytes < group.bytes() / 10 * 9 {
                 self.largest.push(group);
-                self.largest.sort_by_key(|group| Reverse(group.bytes()));
+                self.largest.sort_by_key(|group| Reverse(group.share(self.memory_limit, self.stored_limit)));
                 self.largest.truncate(LISTED_MAX);
             }
         }
@@ -108,6 +120,17 @@ mod tests {
     }
 
     #[test]
+    fn prefix_that_fills_a_limit_comes_first() {
+        let first = |memory_limit, stored_limit| {
+            let mut largest = LargestPrefixes::new(memory_limit, stored_limit);
+            largest.add(b"blobs/1", true, 1_000, 80 << 20);
+            largest.add(b"leak/1", true, 8 << 20, 1_000);
+            largest.finish().remove(0).prefix
+        };
+        assert_eq!([first(8 << 20, 2 << 30), first(2 << 30, 80 << 20)], ["leak/", "blobs/"]);
+    }
+
+    #[test]
     fn prefix_is_as_long_as_its_keys_allow() {
         let mut keys = Vec::new();
         keys.extend((0..3_000).map(|number| format!("/apps/shop/carts/{number:04}")));
@@ -115,7 +138,7 @@ mod tests {
         keys.extend((0..5_000).map(|number| format!("jobs/{number:04}/state")));
         keys.push("small/1".to_owned());
 
-        let mut largest = LargestPrefixes::default();
+        let mut largest = LargestPrefixes::new(1 << 30, 1 << 30);
         keys.iter().for_each(|key| largest.add(key.as_bytes(), true, 1_000, 24));
         let found: Vec<_> = largest.finish().into_iter().map(|one| (one.prefix, one.keys)).collect();
         assert_eq!(found, [("jobs/".to_owned(), 5_000), ("/apps/shop/carts/".to_owned(), 3_000)]);

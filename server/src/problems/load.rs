@@ -91,9 +91,9 @@ impl Load {
         let refresh = async {
             // An owned guard, because the blocking task keeps running if the request is cancelled.
             let mut pace = self.pace.clone().lock_owned().await;
-            let (view, largest) = (self.view.clone(), self.largest.clone());
+            let (view, quota, largest) = (self.view.clone(), self.quota.clone(), self.largest.clone());
             let scan = move || {
-                let found = scan(&view);
+                let found = scan(&view, &quota);
                 *largest.lock() = found;
             };
             if pace.is_due() {
@@ -106,12 +106,13 @@ impl Load {
 }
 
 /// Returns the largest prefixes, and then the users with the most leases.
-fn scan(view: &View) -> Largest {
+fn scan(view: &View, quota: &Quota) -> Largest {
     if view.machine().memory_use().total() + view.quota_bytes() < LISTED_BYTES_MIN {
         return Largest::default();
     }
 
-    let mut largest = LargestPrefixes::default();
+    let memory_limit = view.machine().members().memory_bytes_max().unwrap_or(quota.own_memory_bytes());
+    let mut largest = LargestPrefixes::new(memory_limit, quota.bytes_max().unwrap_or(u64::MAX));
     visit_keys(view, &[], |key, is_live, memory_bytes, stored_bytes| {
         largest.add(key, is_live, memory_bytes, stored_bytes)
     });
