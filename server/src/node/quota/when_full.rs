@@ -258,7 +258,8 @@ impl Space<'_> {
         // The record of a deletion is removed only by a compaction after its revision.
         let revision = floor.max(machine.compacted().next());
         match need {
-            Need::Reserve(spared) if revision > spared => {
+            // Concurrent writes through several members can exceed the limit, and then nothing is spared.
+            Need::Reserve(spared) if revision > spared && history <= room => {
                 let gain = growth.bytes_after(machine.compacted()).saturating_sub(growth.bytes_after(spared));
                 if gain > gain_min { Step::Compact(spared) } else { Step::Full }
             }
