@@ -5,6 +5,9 @@ use core::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::tenure::v1::JobGap;
+use crate::tenure::v1::job_gap::Cause;
+
 /// The longest period of a job. A longer one is probably given in milliseconds.
 pub const PERIOD_MAX: Duration = Duration::from_hours(366 * 24);
 /// Maximum length of [`Record::error`].
@@ -12,7 +15,7 @@ const ERROR_BYTES_MAX: usize = 256;
 
 /// The latest run of a job. docs/guides/scheduled-jobs.md describes the fields. Version 0.2.0 neither
 /// writes nor preserves those after `error`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     pub slot: i64,
     #[serde(default)]
@@ -44,6 +47,28 @@ pub struct Record {
     pub last_success_unix_ms: Option<i64>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub follows_failure: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cron: Option<String>,
+    /// Set for a manual run, whose `slot` may be any: the greatest slot that has been taken.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub greatest_slot: Option<i64>,
+    /// The periods without a run before this one, if the job has no schedule.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub missed: Option<Missed>,
+    /// The trigger of the run in the previous slot.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub previous_trigger_unix_ms: Option<i64>,
+    /// A trigger that was skipped long after this run had taken its slot.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub skipped_unix_ms: Option<i64>,
+}
+
+/// Consecutive slots without a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Missed {
+    pub first_slot: i64,
+    pub last_slot: i64,
+    pub count: i64,
 }
 
 fn first_attempt() -> i64 {
@@ -51,10 +76,11 @@ fn first_attempt() -> i64 {
 }
 
 /// The recorded state of a run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RunState {
     /// The job is running if its token still holds the lock. Otherwise it was interrupted.
+    #[default]
     Started,
     Succeeded,
     Failed,
@@ -80,12 +106,41 @@ impl Record {
         };
 
         let record: Record = serde_json::from_slice(value).map_err(|error| invalid(error.to_string()))?;
-        check_slot(record.slot).map_err(invalid)?;
+        check_slot(record.slot).and(check_slot(record.taken_slot())).map_err(invalid)?;
         Ok(record.with_own_success())
     }
 
     pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(self).expect("a record consists of numbers and strings")
+    }
+
+    /// Returns the greatest slot that this run or an earlier one has taken.
+    pub fn taken_slot(&self) -> i64 {
+        self.greatest_slot.unwrap_or(self.slot)
+    }
+
+    /// Returns the time at which the run's scheduler fired, or else that of its start.
+    pub fn triggered_unix_ms(&self) -> i64 {
+        self.trigger_unix_ms.unwrap_or(self.started_unix_ms)
+    }
+
+    /// Returns the time that the next trigger is expected to follow by one period. A skip later in the
+    /// same period counts, because the run may have been started by hand.
+    pub fn usual_unix_ms(&self) -> i64 {
+        let end_unix_ms = self.slot.saturating_add(self.period_s).saturating_mul(1_000);
+        self.skipped_unix_ms.filter(|unix_ms| *unix_ms < end_unix_ms).unwrap_or(self.triggered_unix_ms())
+    }
+
+    /// Returns the gap that the start of this run has ended.
+    pub fn gap(&self) -> Option<JobGap> {
+        let Missed { first_slot, last_slot, count } = self.missed?;
+        Some(JobGap {
+            cause: Cause::Missed.into(),
+            first_slot,
+            last_slot,
+            count,
+            unix_ms: self.started_unix_ms,
+        })
     }
 
     /// Returns the record with a result: a failure if there is an error or a non-zero exit code.

@@ -30,6 +30,8 @@ pub enum InternalKey {
     FormerService(String),
     /// The time at which an instance of a service was last stopped.
     Stop(String),
+    JobSchedule(String),
+    JobRunner(String),
 }
 
 impl InternalKey {
@@ -53,6 +55,8 @@ impl InternalKey {
             ["losses", name] => InternalKey::Losses(name.into()),
             ["former", name] => InternalKey::FormerService(name.into()),
             ["stopped", name] => InternalKey::Stop(name.into()),
+            ["job", name, "schedule"] => InternalKey::JobSchedule(name.into()),
+            ["job", name, "runner", _] => InternalKey::JobRunner(name.into()),
             ["hosts", ..] => InternalKey::HostDrain,
             _ => return None,
         })

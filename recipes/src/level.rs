@@ -14,3 +14,6 @@ pub const ALIASES: u32 = 11;
 
 /// Minimum level at which a transfer asks the candidates first, and drains of hosts apply to elections.
 pub const MOVES: u32 = 11;
+
+/// Minimum level at which jobs have schedules and runners.
+pub const SCHEDULES: u32 = 11;

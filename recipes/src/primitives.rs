@@ -130,6 +130,11 @@ pub trait Primitives: Clone + Send + Sync + 'static {
         0
     }
 
+    /// Returns the time at which the store got its [`Primitives::cluster_id`] in a recovery, if it is known.
+    fn recovered_unix_ms(&self) -> Option<i64> {
+        None
+    }
+
     /// Returns the cluster's [feature level](crate::level), which never falls.
     fn feature_level(&self) -> u32 {
         u32::MAX

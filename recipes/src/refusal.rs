@@ -70,6 +70,10 @@ pub enum Reason {
     SlotInFuture,
     /// A job's slot is too far behind the recorded one.
     SlotInPast,
+    /// No runner waits for the job.
+    NoRunner,
+    /// The job was triggered, paused or resumed since the caller inspected it.
+    JobChanged,
 }
 
 impl Reason {
@@ -95,6 +99,8 @@ impl Reason {
             Reason::InvalidRun => "INVALID_RUN",
             Reason::SlotInFuture => "SLOT_IN_FUTURE",
             Reason::SlotInPast => "SLOT_IN_PAST",
+            Reason::NoRunner => "NO_RUNNER",
+            Reason::JobChanged => "JOB_CHANGED",
         }
     }
 }

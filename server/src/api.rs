@@ -189,7 +189,7 @@ fn services(
         entry!(MultiplexerServer, multiplexer),
         entry!(ElectionsServer, elections::ElectionsService::new(headers(), store(), problems.clone())),
         entry!(RegistryServer, registry),
-        entry!(JobsServer, jobs::JobsService { headers: headers(), store: store() }),
+        entry!(JobsServer, jobs::JobsService::new(headers(), store(), node, stopping())),
         entry!(LockServer, lock::LockService { headers: headers(), store: store() }),
         entry!(ElectionServer, election::ElectionService { headers: headers(), store: store() }),
         entry!(MembersServer, members::MembersService::new(node, stopping())),

@@ -440,6 +440,7 @@ impl Node {
 
     fn new_store(&self, serves_clients: bool) -> LocalStore {
         let writer = if serves_clients { self.writer.clone() } else { self.writer.without_limit() };
+        let recovery = self.peers.timeline().filter(|timeline| !timeline.is_initial && timeline.unix_ms > 0);
         LocalStore::new(Arc::new(Handles {
             serves_clients,
             view: self.view.clone(),
@@ -456,6 +457,7 @@ impl Node {
             write_queues: self.write_queues.clone(),
             long_ttl_turn: Semaphore::new(1),
             cluster_id: self.peers.cluster().0,
+            recovered_unix_ms: recovery.map(|timeline| timeline.unix_ms.cast_signed()),
         }))
     }
 

@@ -23,7 +23,7 @@ use tenure_problems::census::Census;
 use tenure_problems::{Code, Examination, Kind, Problem, Severity};
 use tenure_proto::internal::RefusedCandidate;
 use tenure_proto::tenure::v1::{MemberStatus, ProblemLimits};
-use tenure_recipes::ROOT;
+use tenure_recipes::{Primitives, ROOT};
 use tenure_state::Interval;
 use tenure_state::raise::{self, Skip};
 use tokio::sync::Mutex;
@@ -260,6 +260,7 @@ impl Problems {
         let (start, end) = ROOT.below(&[]);
         let mut examination = Examination::new(corrected_unix_ms)
             .in_cluster(self.peers.cluster().0)
+            .recovered_at(self.store.recovered_unix_ms())
             .with_temporary_names(self.temporary_names.clone());
         let mut has_all_values = true;
         for entry in scan::keys(view, Interval::new(&start, &end)) {
@@ -274,9 +275,15 @@ impl Problems {
 
         let mut jobs = Jobs::default();
         let has_all_jobs = jobs::visit(view, |name, run, is_interrupted| {
-            examination.add_job(name, run, is_interrupted);
-            jobs.add(name, run, is_interrupted, corrected_unix_ms, self.jobs.names_max);
+            let is_overdue = examination.add_job(name, Some(run), is_interrupted);
+            jobs.add(name, Some(run), is_interrupted, is_overdue, self.jobs.names_max);
         });
+        // A schedule records its own progress, so it can be examined without a run.
+        for name in examination.unexamined_jobs() {
+            let is_interrupted = false;
+            let is_overdue = examination.add_job(&name, None, is_interrupted);
+            jobs.add(&name, None, is_interrupted, is_overdue, self.jobs.names_max);
+        }
 
         let census = examination.census();
         let has_room = examination.has_room_for_failures();

@@ -42,7 +42,7 @@ use crate::commands::diagnosis::{doctor, log};
 use crate::commands::elections::{elect, transfer};
 use crate::commands::inspection::{history, ls, policy, retire, show, ui, watch, why};
 use crate::commands::keys::{del, get, lease, put, render, txn, undo};
-use crate::commands::locks::{break_lock, kill, lock, queue, sem};
+use crate::commands::locks::{break_lock, job, kill, lock, queue, sem};
 use crate::commands::registry::{deregister, drain, end_protection, maintenance, project, register, undrain};
 use crate::commands::security::{auth, grant, role, secure, user, whoami};
 use crate::failure::Failure;
@@ -65,7 +65,8 @@ Exit codes:
 Examples:
   tenure cluster
   tenure put config/colour blue
-  tenure lock jobs/nightly --once-per 1d -- ./nightly.sh
+  tenure lock db/schema -- ./migrate.sh
+  tenure job serve jobs/nightly --cron '0 2 * * *' -- ./nightly.sh
   tenure why jobs/nightly
   tenure elect db/main --value 10.0.0.1:5432 --kill-mode mixed -- ./serve.sh
   tenure register web --port 8080 --kill-mode mixed -- ./server
@@ -89,6 +90,9 @@ enum PublicCommand {
     Lock(lock::LockCommand),
     /// Run a command while holding permits of a semaphore
     Sem(sem::Sem),
+    /// Run a command on a schedule, or trigger, pause or resume such a job
+    #[command(subcommand)]
+    Job(job::JobCommand),
     /// Campaign in an election and run a command as the leader
     Elect(elect::Elect),
     /// Register a service instance, and optionally run its command
@@ -274,6 +278,7 @@ async fn run(subcommand: PublicCommand) -> Result<u8, Failure> {
     let result = match subcommand {
         PublicCommand::Lock(lock) => return lock.run().await,
         PublicCommand::Sem(sem) => return sem.run().await,
+        PublicCommand::Job(job) => return job.run().await,
         PublicCommand::Elect(elect) => return elect.run().await,
         PublicCommand::Register(register) => return register.run().await,
         PublicCommand::Ls(ls) => ls.run().await,

@@ -9,6 +9,7 @@ pub mod jobs;
 pub mod locks;
 pub mod problems;
 pub mod progress;
+pub mod schedules;
 pub mod table;
 
 use std::fmt::LowerHex;

@@ -28,7 +28,8 @@
 //! # }
 //! ```
 //!
-//! [`Lock::once_per`] also keeps the job from starting twice in one period.
+//! [`Lock::once_per`] also keeps the job from starting twice in one period, and
+//! [`Lock::schedule`] runs it at the times of a crontab expression.
 //!
 //! The whole crate guarantees:
 //!
@@ -110,7 +111,8 @@ pub use recipes::election::{Candidate, Election};
 pub use recipes::lock::{Lock, Locked};
 pub use recipes::observer::Observer;
 pub use recipes::once::{
-    INVALID_RUN, Once, OnceOutcome, Run, RunState, SLOT_IN_FUTURE, SLOT_IN_PAST, Start, Started, slot_at,
+    INVALID_RUN, Once, OnceOutcome, Run, RunState, Runner, RunnerEvent, SLOT_IN_FUTURE, SLOT_IN_PAST,
+    Schedule, Start, Started, slot_at,
 };
 pub use recipes::rank::Decline;
 #[doc(hidden)]

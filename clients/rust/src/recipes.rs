@@ -4,7 +4,7 @@
 //! ```text
 //! lock  election  observer  rank       code that runs while a lock or a term is held
 //! deadlock                             nested acquisitions that would wait for their caller
-//! once                                 jobs that start at most once per period
+//! once                                 jobs that start at most once per slot, and their runners
 //! registry  check  resolver  balance   service registration, health checks and discovery
 //! machine                              the host that a registration names
 //! ```

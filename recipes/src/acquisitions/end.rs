@@ -100,12 +100,17 @@ pub async fn kill<P: LeaseKeys>(primitives: &P, unused_lease: i64, ended: &Ended
         for pending in revocation::pending(primitives, session).await? {
             call.skip_wait(pending).await?;
         }
+    } else {
+        // Start the timers before revoking the lease, because they last for the lease's remaining TTL.
+        revocation::start_timers(primitives, session).await?;
     }
-
-    // Start the timers before revoking the lease, because they last for the lease's remaining TTL.
-    revocation::start_timers(primitives, session).await?;
     if existed {
         session::revoke(primitives, session).await?;
+    }
+
+    // Records that block nobody would keep the room of a leaked session for the rest of its TTL.
+    if ended.skip_delay {
+        call.acknowledge().await?;
     }
     Ok(existed)
 }

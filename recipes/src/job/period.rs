@@ -38,6 +38,18 @@ impl Zone {
         self.name
     }
 
+    pub(super) fn rules(&self) -> &TimeZone {
+        &self.rules
+    }
+
+    /// Formats a time as the zone's clock shows it, such as `2027-02-01 06:00 Asia/Tokyo`.
+    pub fn format(&self, unix_s: i64) -> String {
+        let Ok(time) = Timestamp::from_second(unix_s) else { return unix_s.to_string() };
+        let local = self.rules.to_datetime(time);
+        let format = if local.second() == 0 { "%F %R" } else { "%F %T" };
+        format!("{} {}", local.strftime(format), self.name.unwrap_or("UTC"))
+    }
+
     /// Returns the Unix time at which the local clock first shows `local_s`, in seconds since its
     /// own 1970. A time that the clock skips has the offset from before the change.
     pub fn to_unix_s(&self, local_s: i64) -> i64 {

@@ -183,7 +183,19 @@ codes! {
     JobOverdue "job-overdue" Warning Job
         "check its schedulers; if it is gone for good, run `tenure retire job {}`";
     JobLate "job-late" Warning Job
-        "check its schedulers and start it; give a job with an irregular schedule --overdue-after";
+        "check its schedulers and start it; give a job with an irregular schedule --cron";
+    JobMissed "job-missed" Warning Job
+        "check its schedulers and the duration of its runs in `tenure history {}`; if its schedule has gaps, \
+         give it --cron";
+    JobUnknown "job-unknown" Warning Job
+        "check its results; if the latest slot has not run, run `tenure lock {} --rerun -- COMMAND`";
+    JobSkipped "job-skipped" Warning Job
+        "run it by hand if that run is needed, and give it --cron, with which no start takes a later slot";
+    JobSchedulesDiffer "job-schedules-differ" Warning Job
+        "give all runners in `tenure show {}` the same schedule; the one that starts last declares it";
+    JobUnwatched "job-unwatched" Warning Job
+        "replace --slot with --cron, or add --overdue-after, which may be `never`; if it is gone for good, run \
+         `tenure retire job {}`";
     ServiceDegraded "service-degraded" Warning Service
         "repair or deregister the instances that `tenure why {}` names";
     LockLongWait "lock-long-wait" Warning Lock

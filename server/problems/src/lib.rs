@@ -6,6 +6,7 @@ pub mod clocks;
 mod codes;
 mod elections;
 mod forecast;
+mod jobs;
 mod locks;
 pub mod members;
 mod memory;
@@ -19,14 +20,15 @@ use std::cell::LazyCell;
 use bytes::Bytes;
 use prost::Message;
 use tenure_proto::internal::RefusedCandidate;
-use tenure_proto::job::{Record, RunState};
+use tenure_proto::job::Record;
 use tenure_proto::tenure::v1;
-use tenure_recipes::job::{late_unix_ms, overdue_unix_ms};
+use tenure_recipes::job::Cluster;
 
 use census::{Census, CensusBuilder};
 pub use codes::{Code, Kind, Severity};
 use elections::Elections;
 pub use forecast::Forecast;
+use jobs::Jobs;
 use locks::Locks;
 pub use misdirected::MisdirectedCalls;
 pub use refusals::Refusals;
@@ -187,7 +189,7 @@ pub struct Examination {
     elections: Elections,
     locks: Locks,
     services: Services,
-    jobs: Vec<Problem>,
+    jobs: Jobs,
 }
 
 impl Examination {
@@ -201,13 +203,20 @@ impl Examination {
             elections: Elections::default(),
             locks: Locks::default(),
             services: Services::default(),
-            jobs: Vec::new(),
+            jobs: Jobs::default(),
         }
     }
 
     /// Sets the [`cluster_id`](tenure_recipes::Primitives::cluster_id) of the store.
     pub fn in_cluster(mut self, cluster_id: u64) -> Examination {
         self.elections.cluster_id = cluster_id;
+        self.jobs.cluster = Cluster { id: cluster_id, recovered_unix_ms: self.now_unix_ms };
+        self
+    }
+
+    /// Sets the time at which the cluster was recovered, if that is known.
+    pub fn recovered_at(mut self, unix_ms: Option<i64>) -> Examination {
+        self.jobs.cluster.recovered_unix_ms = unix_ms.unwrap_or(self.now_unix_ms);
         self
     }
 
@@ -230,7 +239,7 @@ impl Examination {
         self.census.add(&key, value);
 
         let now = self.now_unix_ms;
-        let Examination { elections, locks, services, departures, stops, .. } = self;
+        let Examination { elections, locks, services, jobs, departures, stops, .. } = self;
         match &key {
             InternalKey::Election(name, ElectionKey::Candidate { .. }) => {
                 with(value(), |candidate| elections.add_candidate(name, candidate));
@@ -269,6 +278,8 @@ impl Examination {
                 with(value(), |protection| services.add_protection(service, protection));
             }
             InternalKey::ServicePolicy(name) => with(value(), |policy| services.add_policy(name, &policy)),
+            InternalKey::JobRunner(name) => with(value(), |runner| jobs.add_runner(name, runner)),
+            InternalKey::JobSchedule(name) => with(value(), |stored| jobs.add_schedule(name, stored)),
             _ => {}
         }
     }
@@ -281,26 +292,14 @@ impl Examination {
         }
     }
 
-    /// Examines the latest run of a job.
-    pub fn add_job(&mut self, name: &str, run: &Record, is_interrupted: bool) {
-        if run.is_failing(is_interrupted) {
-            let predicate = match run.exit_code {
-                _ if is_interrupted => "was interrupted".to_owned(),
-                _ if run.state == RunState::Started => "is running after a failure".to_owned(),
-                Some(code) if code != 0 => format!("has failed with exit code {code}"),
-                _ => "has failed".to_owned(),
-            };
-            let since = run.finished_unix_ms.unwrap_or(0);
-            self.jobs.push(Problem::new(Code::JobFailed, name, predicate).since(since));
-        }
+    /// Examines a job with its latest run, after all keys have been added. Returns whether it is overdue.
+    pub fn add_job(&mut self, name: &str, run: Option<&Record>, is_interrupted: bool) -> bool {
+        self.jobs.examine(name, run, is_interrupted, self.now_unix_ms)
+    }
 
-        let has_passed = |unix_ms: &i64| *unix_ms <= self.now_unix_ms;
-        if let Some(since) = overdue_unix_ms(run).filter(has_passed) {
-            self.jobs.push(Problem::new(Code::JobOverdue, name, "is overdue").since(since));
-        } else if let Some(since) = late_unix_ms(run).filter(has_passed) {
-            self.jobs
-                .push(Problem::new(Code::JobLate, name, "has not started at its usual time").since(since));
-        }
+    /// Returns the jobs that have a schedule, and for which [`Examination::add_job`] has not been called.
+    pub fn unexamined_jobs(&self) -> Vec<String> {
+        self.jobs.unexamined()
     }
 
     pub fn census(&self) -> Census {
@@ -314,7 +313,7 @@ impl Examination {
 
     /// Returns the problems, the most urgent first.
     pub fn finish(self) -> Vec<Problem> {
-        let mut problems = self.jobs;
+        let mut problems = self.jobs.problems;
         problems.extend(self.elections.problems(self.now_unix_ms));
         problems.extend(self.locks.problems(self.now_unix_ms));
         problems.extend(self.services.problems(self.now_unix_ms));
@@ -340,7 +339,7 @@ mod tests {
                 r#"{{"slot":1729897200,"period_s":86400,"state":"succeeded","trigger_unix_ms":{TRIGGER_MS}{settings}}}"#
             );
             let mut examination = Examination::new(TRIGGER_MS + (1_440 + minutes) * 60_000);
-            examination.add_job("job", &Record::decode("job", run.as_bytes()).unwrap(), false);
+            examination.add_job("job", Some(&Record::decode("job", run.as_bytes()).unwrap()), false);
             examination.finish().iter().any(|problem| problem.code == Code::JobLate)
         };
 

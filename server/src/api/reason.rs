@@ -69,7 +69,11 @@ pub fn from_refusal(refusal: Refusal) -> Status {
         | Reason::WrongMode
         | Reason::AcquisitionEnded
         | Reason::IdentityConflict => Code::FailedPrecondition,
-        Reason::InvalidRun | Reason::SlotInFuture | Reason::SlotInPast => Code::FailedPrecondition,
+        Reason::InvalidRun
+        | Reason::SlotInFuture
+        | Reason::SlotInPast
+        | Reason::NoRunner
+        | Reason::JobChanged => Code::FailedPrecondition,
         Reason::AlreadyRegistered => Code::AlreadyExists,
         Reason::NameInvalid
         | Reason::IdInvalid

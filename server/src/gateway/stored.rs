@@ -32,6 +32,8 @@ pub fn type_of(key: &[u8]) -> Option<&'static str> {
         InternalKey::ServicePolicy(_) => "tenure.v1.ServicePolicy",
         InternalKey::HostDrain => "tenure.v1.HostDrain",
         InternalKey::FormerService(_) | InternalKey::Stop(_) => return None,
+        InternalKey::JobSchedule(_) => "tenure.v1.JobScheduleRecord",
+        InternalKey::JobRunner(_) => "tenure.v1.JobRunner",
         InternalKey::Losses(_) => "tenure.v1.ServiceLosses",
         InternalKey::Departure(..) => "tenure.v1.InstanceRecord",
         InternalKey::Registry(role) => match role {

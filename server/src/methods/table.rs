@@ -84,6 +84,10 @@ const fn columns(rpc: Rpc) -> Columns {
 
         JobsCheck                => (READ_JOB,    Read,        BULK,    Ordinary, Checked,   Voters,   Held),
         JobsInspect              => (READ_JOB,    Read,        BULK,    Ordinary, Checked,   Voters,   Held),
+        JobsListSchedules        => (LIST_JOBS,   Read,        LISTING, Ordinary, Checked,   Voters,   Held),
+        JobsServe                => (USE_JOB,     Acquisition, BULK,    Ordinary, Checked,   Voters,   Held),
+        JobsTrigger              => (USE_JOB,     Admin,       BULK,    Ordinary, Checked,   Voters,   Held),
+        JobsPause                => (USE_JOB,     Admin,       BULK,    Ordinary, Checked,   Voters,   Held),
         JobsStart                => (RUN_JOB,     Write,       BULK,    Ordinary, Checked,   Voters,   Held),
         JobsFinish               => (RUN_JOB,     Write,       BULK,    Ordinary, Checked,   Voters,   Held),
 
@@ -178,6 +182,8 @@ const REVOKE: Access = Operator("write the name; the role `root` for `skip_delay
 const KILL: Access = Operator("write the session's names and keys; the role `root` for `skip_delay`");
 const SET_SERVICE: Access = Operator("write the name; the role `root` to change projections or the check");
 const READ_JOB: Access = Permission("read the name and the key `once/NAME`");
+const LIST_JOBS: Access = Permission("read the name and the key `once/NAME`; other jobs are omitted");
+const USE_JOB: Access = Permission("write the name, and read and write the key `once/NAME`");
 const HISTORY: Access = Permission("read the name, and `once/NAME` for runs; other entries are omitted");
 const RETIRE: Access = Permission(
     "the role `tenure:operator`, and write the name or, for a host, all services; for a job, write the name, and read and write `once/NAME`",

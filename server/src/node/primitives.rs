@@ -74,6 +74,7 @@ pub(super) struct Handles {
     /// Admits one writer of the notes about long TTLs.
     pub(super) long_ttl_turn: Semaphore,
     pub(super) cluster_id: u64,
+    pub(super) recovered_unix_ms: Option<i64>,
 }
 
 /// The caller for whom a recipe writes, and the permissions that this caller needs.
@@ -97,6 +98,10 @@ impl Primitives for LocalStore {
 
     fn cluster_id(&self) -> u64 {
         self.node.cluster_id
+    }
+
+    fn recovered_unix_ms(&self) -> Option<i64> {
+        self.node.recovered_unix_ms
     }
 
     fn feature_level(&self) -> u32 {

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use tenure_proto::job::{Record, RunState};
 use tenure_proto::range::prefix_end;
+use tenure_recipes::check;
 use tenure_recipes::lock::keys::Keys;
-use tenure_recipes::{check, job};
 use tenure_state::Interval;
 
 use super::scan;
@@ -78,7 +78,7 @@ impl JobMetrics {
     pub fn render(&self, jobs: &Jobs, label: impl Fn(&str) -> Option<String>, shows_names: bool) -> String {
         let registry = Registry::default();
         let count = |name, help, value: u32| registry.gauge((name, help), &[]).set(value);
-        count("tenure_jobs", "Scheduled jobs that have a recorded run.", jobs.total);
+        count("tenure_jobs", "Jobs that have a schedule or a recorded run.", jobs.total);
         count("tenure_jobs_overdue", "Jobs that have not started in time.", jobs.overdue);
         count("tenure_jobs_failed", "Jobs without a success since a failed or interrupted run.", jobs.failed);
 
@@ -136,13 +136,12 @@ impl Jobs {
     pub fn add(
         &mut self,
         name: &str,
-        run: &Record,
+        run: Option<&Record>,
         is_interrupted: bool,
-        now_unix_ms: i64,
+        is_overdue: bool,
         names_max: usize,
     ) {
-        let is_failing = run.is_failing(is_interrupted);
-        let is_overdue = job::is_overdue(run, now_unix_ms);
+        let is_failing = run.is_some_and(|run| run.is_failing(is_interrupted));
         self.total += 1;
         self.failed += u32::from(is_failing);
         self.overdue += u32::from(is_overdue);
@@ -155,14 +154,16 @@ impl Jobs {
 }
 
 impl Job {
-    fn new(name: &str, run: &Record, is_overdue: bool, is_failing: bool) -> Job {
+    fn new(name: &str, run: Option<&Record>, is_overdue: bool, is_failing: bool) -> Job {
         let seconds = |ms: i64| ms as f64 / 1e3;
         let values = [
             Some(f64::from(is_overdue)),
             Some(f64::from(is_failing)),
-            Some(seconds(run.started_unix_ms)),
-            Some(seconds(run.last_success_unix_ms.unwrap_or(0))),
-            run.finished_unix_ms.map(|end| seconds(end.saturating_sub(run.started_unix_ms).max(0))),
+            run.map(|run| seconds(run.started_unix_ms)),
+            Some(seconds(run.and_then(|run| run.last_success_unix_ms).unwrap_or(0))),
+            run.and_then(|run| {
+                Some(seconds(run.finished_unix_ms?.saturating_sub(run.started_unix_ms).max(0)))
+            }),
         ];
         Job { name: name.to_owned(), values }
     }

@@ -31,7 +31,7 @@ const SUBCOMMAND_TIPS: &[(&[&str], &str)] = &[
 ];
 
 /// Subcommands that run a command, which follows `--`.
-const RUNNERS: &[&str] = &["lock", "sem", "elect", "register"];
+const RUNNERS: &[&str] = &["lock", "sem", "job serve", "elect", "register"];
 
 /// Adds a tip to the error if it is one of the likely mistakes. The tip replaces clap's
 /// suggestions.

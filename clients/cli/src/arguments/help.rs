@@ -7,7 +7,7 @@ use crate::connection::Endpoints;
 
 /// Each heading with its subcommands, in display order.
 const GROUPS: &[(&str, &[&str])] = &[
-    ("Locks and sessions", &["lock", "sem", "queue", "break", "kill"]),
+    ("Locks, jobs and sessions", &["lock", "sem", "job", "queue", "break", "kill"]),
     ("Elections", &["elect", "transfer"]),
     (
         "Service registry",

@@ -44,6 +44,11 @@ impl Patience {
         Patience { is_candidate: true, ..Patience::new(ttl) }
     }
 
+    /// Tries without a limit, because a slot may come at any time. The cluster reports a job without runners.
+    pub fn of_runner() -> Patience {
+        Patience { is_limited: false, ..Patience::new(Duration::MAX) }
+    }
+
     /// Repeats the opening of the first session.
     pub async fn open<T>(&mut self, open: impl AsyncFn() -> Result<T, Error>) -> Result<T, Failure> {
         loop {

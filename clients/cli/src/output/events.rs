@@ -63,6 +63,11 @@ fn is_run(entry: &HistoryEntry) -> bool {
     entry.kind() == Kind::Job
 }
 
+/// Returns whether an entry is a gap between the runs of a job, or a skip.
+fn is_without_run(entry: &HistoryEntry) -> bool {
+    matches!(entry.state(), State::Missed | State::Paused | State::Unknown | State::Skipped)
+}
+
 fn format_start(entry: &HistoryEntry) -> String {
     let bound = if entry.approximate && entry.kind() == Kind::Service { "<" } else { "" };
     format!("{bound}{}", format_utc(entry.start_unix_ms))
@@ -160,7 +165,9 @@ pub async fn explain_past(client: &Client, name: &str) -> Result<Vec<String>, Fa
         let is_job = kind == Kind::Job;
         let is_idle = !is_job && own.clone().all(|entry| entry.end_unix_ms != 0);
         let last_use = own.clone().next().filter(|entry| is_idle && !is_failure(entry));
-        let failure = own.skip(usize::from(is_job)).find(|entry| entry.end_unix_ms != 0 && is_failure(entry));
+        let described = own.clone().find(|entry| is_job && !is_without_run(entry));
+        let mut others = own.filter(|entry| described.is_none_or(|run| !std::ptr::eq(run, *entry)));
+        let failure = others.find(|entry| entry.end_unix_ms != 0 && is_failure(entry));
         last_use.into_iter().chain(failure)
     };
     Ok([Kind::Election, Kind::Service, Kind::Lock, Kind::Job]
@@ -177,6 +184,7 @@ fn examine(name: &str) -> ListHistoryRequest {
 fn is_failure(entry: &HistoryEntry) -> bool {
     match entry.state() {
         State::Lost | State::Silent | State::Revoked | State::Failed | State::Interrupted => true,
+        State::Missed | State::Unknown => true,
         // A check usually fails while its instance starts.
         State::Critical => !matches!(entry.previous_state(), State::Unspecified | State::Starting),
         State::Resigned => !entry.reason.is_empty(),
@@ -198,6 +206,7 @@ fn sentence(entry: &HistoryEntry) -> String {
     let action = match entry.kind() {
         Kind::Lock => format!("held the lock with token {}", entry.token),
         Kind::Election => format!("led in epoch {}", entry.epoch),
+        Kind::Job if is_without_run(entry) => return format!("the job had no run {period}; {state}{reason}."),
         Kind::Job => "ran the job".to_owned(),
         Kind::Service | Kind::Unspecified => {
             let preposition = if entry.state() == State::Maintenance { "in " } else { "" };
@@ -223,6 +232,7 @@ fn who(entry: &HistoryEntry) -> String {
     match entry.kind() {
         Kind::Lock | Kind::Job if !host.is_empty() && !pid.is_empty() => format!("{host}:{pid}"),
         Kind::Lock if !host.is_empty() => format!("{host}/{id}"),
+        Kind::Job if is_without_run(entry) => String::new(),
         Kind::Job => if host.is_empty() { "?" } else { host }.to_owned(),
         Kind::Service if !entry.version.is_empty() => format!("{id} ({})", entry.version),
         _ => id.clone(),

@@ -3,6 +3,7 @@
 
 use tenure_grpc::tenure_v1::elections_client::ElectionsClient;
 use tenure_grpc::tenure_v1::history_client::HistoryClient;
+use tenure_grpc::tenure_v1::jobs_client::JobsClient;
 use tenure_grpc::tenure_v1::locks_client::LocksClient;
 use tenure_grpc::tenure_v1::problems_client::ProblemsClient;
 use tenure_grpc::tenure_v1::registry_client::RegistryClient;
@@ -55,6 +56,16 @@ calls! {
         repeatable if |request| request.set.is_none();
     /// Returns whether a token belongs to a current holder.
     check_lock_token(LocksClient.check_token: CheckLockTokenRequest) -> CheckLockTokenResponse;
+    /// Returns a job's latest run and its schedule.
+    inspect_job(JobsClient.inspect: InspectJobRequest) -> InspectJobResponse;
+    /// Returns whether the slot of a trigger is due.
+    check_job(JobsClient.check: CheckJobRequest) -> CheckJobResponse;
+    /// Lists the schedules of jobs, in pages.
+    list_job_schedules(JobsClient.list_schedules: ListJobSchedulesRequest) -> ListJobSchedulesResponse;
+    /// Requests a manual run. The condition takes its version from [`Admin::inspect_job`].
+    trigger_job(JobsClient.trigger: TriggerJobRequest) -> ControlJobResponse;
+    /// Pauses or resumes a job, under the same condition as [`Admin::trigger_job`].
+    pause_job(JobsClient.pause: PauseJobRequest) -> ControlJobResponse;
     list_elections(ElectionsClient.list: ListElectionsRequest) -> ListElectionsResponse;
     election(ElectionsClient.leader: ElectionLeaderRequest) -> ElectionLeaderResponse;
     election_history(ElectionsClient.history: ElectionHistoryRequest) -> ElectionHistoryResponse;

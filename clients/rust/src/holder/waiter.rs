@@ -159,7 +159,7 @@ fn has_lapsed(session: &Session) -> bool {
 #[derive(Clone, Copy)]
 pub(crate) struct Wait {
     pub deadline: Moment,
-    /// False for a single try and for an unlimited wait, whose calls have the usual timeout.
+    /// False for a single try and for a plain unlimited wait, whose calls have the usual timeout.
     is_limited: bool,
 }
 
@@ -167,6 +167,11 @@ impl Wait {
     pub fn new(limit: Option<Duration>) -> Wait {
         let limit = limit.unwrap_or(Duration::MAX);
         Wait { deadline: Moment::now().after(limit), is_limited: !limit.is_zero() && limit != Duration::MAX }
+    }
+
+    /// Returns a wait without a limit that outlasts outages, as a limited one does.
+    pub fn patient() -> Wait {
+        Wait { is_limited: true, ..Wait::new(None) }
     }
 
     fn outlasts_outage(self) -> bool {

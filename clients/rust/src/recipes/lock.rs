@@ -200,6 +200,13 @@ impl Lock {
         self.session.wait(&self.client, Kind::Lock, self.ttl, wait, acquire).await
     }
 
+    /// Waits for the lock without a limit, also through outages.
+    pub(crate) async fn acquire_patiently(&self) -> Result<Option<Locked>, Error> {
+        let has_limit = false;
+        let acquire = |session| self.acquire_in(session, Wait::patient(), has_limit);
+        self.session.wait(&self.client, Kind::Lock, self.ttl, Wait::patient(), acquire).await
+    }
+
     /// Waits for the lock in one session. If the server ends the request or the grant before the
     /// caller receives the lock, joins the queue again.
     async fn acquire_in(

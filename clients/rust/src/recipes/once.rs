@@ -3,22 +3,23 @@
 //! before it starts the job, and later callers skip a slot that is recorded.
 
 mod record;
+mod schedule;
 mod slot;
 mod started;
 
 use std::fmt::Display;
-use std::panic::{AssertUnwindSafe, resume_unwind};
+use std::panic::resume_unwind;
 use std::time::Duration;
 
-use futures::FutureExt;
 pub use tenure_proto::job::RunState;
 use tenure_proto::tenure::v1::check_job_response::Outcome;
 use tenure_proto::tenure::v1::{
-    CheckJobRequest, CheckJobResponse, InspectJobRequest, JobRun, JobTrigger, job_run,
+    CheckJobRequest, CheckJobResponse, InspectJobRequest, JobRun, JobTrigger, StartJobRequest, job_run,
 };
 use tonic::Code;
 
 pub use self::record::{INVALID_RUN, Run};
+pub use self::schedule::{Runner, RunnerEvent, Schedule};
 pub use self::slot::{SLOT_IN_FUTURE, SLOT_IN_PAST, slot_at};
 pub use self::started::Started;
 use super::lock::Lock;
@@ -100,6 +101,14 @@ impl Lock {
         Once::new(self, None).slot(slot)
     }
 
+    /// Prepares a job that an outside scheduler starts at the times of this crontab expression. Each
+    /// call of [`Once::run`] belongs to the latest of those times, so a late one never takes the next.
+    pub fn once_per_cron(self, expression: impl Into<String>) -> Once {
+        let mut once = Once::new(self, None);
+        once.trigger.cron = expression.into();
+        once
+    }
+
     /// Returns the latest run of the job under this lock, or `None` if it has never run.
     pub async fn last_run(&self) -> Result<Option<Run>, Error> {
         Ok(self.inspect_job().await?.map(Run::from))
@@ -110,6 +119,12 @@ impl Lock {
         let is_it =
             |latest: JobRun| latest.token == run.token && latest.state() == job_run::State::Interrupted;
         Ok(run.state == RunState::Started && self.inspect_job().await?.is_some_and(is_it))
+    }
+
+    fn check_for_job(&self) -> Result<(), Error> {
+        let refusal =
+            || format!("the job {} needs an exclusive lock, not a shared one or permits", self.name());
+        self.is_exclusive().then_some(()).ok_or_else(|| Error::Setup(refusal()))
     }
 
     async fn inspect_job(&self) -> Result<Option<JobRun>, Error> {
@@ -131,7 +146,7 @@ impl Once {
         self
     }
 
-    /// Aligns periods to the clock of an IANA time zone, such as `Europe/London`, instead of UTC.
+    /// Aligns periods or the expression to an IANA time zone, such as `Europe/London`, instead of UTC.
     pub fn time_zone(mut self, name: impl Into<String>) -> Once {
         self.trigger.time_zone = name.into();
         self
@@ -157,8 +172,8 @@ impl Once {
         self
     }
 
-    /// Limits the wait for the lock. By default it ends with the slot, or never if there is no
-    /// period. It lasts at least 3 s, so that a simultaneous caller can record its start.
+    /// Limits the wait for the lock. By default it ends with the slot, or never if that has no
+    /// end. It lasts at least 3 s, so that a simultaneous caller can record its start.
     pub fn wait(mut self, wait: Duration) -> Once {
         self.wait = Some(wait);
         self
@@ -179,23 +194,7 @@ impl Once {
             Start::Busy => return Ok(OnceOutcome::Busy),
         };
 
-        let guarded = started.supervise(|| work(started.held(), started.record().clone()));
-        let output = AssertUnwindSafe(guarded).catch_unwind().await;
-
-        // From the outside in, the errors are a panic, the loss of the lock, and the error of
-        // `work`.
-        let result = match &output {
-            Ok(Ok(Ok(_))) => Ok(()),
-            Ok(Ok(Err(error))) => Err(error.to_string()),
-            Ok(Err(loss)) => Err(loss.to_string()),
-            Err(_) => Err("the job panicked".to_owned()),
-        };
-        if let Err(error) = started.record_result(result).await {
-            tracing::warn!(name = started.name(), %error, "cannot record the job's result");
-        }
-
-        // If this fails, the lock is released in the background.
-        let _ = started.release().await;
+        let output = started.run(work).await;
         output.unwrap_or_else(|panic| resume_unwind(panic)).map(OnceOutcome::Ran)
     }
 
@@ -220,7 +219,7 @@ impl Once {
         let timeout = self.lock.client().options().attempt_timeout;
         let slot_left = match tokio::time::timeout(timeout, self.check(&trigger)).await {
             Ok(Ok(first)) if first.outcome() == Outcome::Done => return Ok(skip(first.run, &first.warning)),
-            Ok(Ok(first)) => self.period.map(|_| seconds(first.slot_end - unix_ms() / 1_000)),
+            Ok(Ok(first)) => (first.slot_end > 0).then(|| seconds(first.slot_end - unix_ms() / 1_000)),
             Ok(Err(Error::Refused { code: Code::InvalidArgument, text, .. })) => {
                 return Err(Error::Setup(text));
             }
@@ -229,14 +228,20 @@ impl Once {
             Ok(Err(_)) | Err(_) => self.period,
         };
 
-        let wait = self.wait.or(slot_left).map(|wait| wait.max(WAIT_MIN));
+        let acquisition = async {
+            match self.wait.or(slot_left) {
+                Some(wait) => self.lock.acquire_within(wait.max(WAIT_MIN)).await,
+                None => self.lock.acquire_patiently().await,
+            }
+        };
         let locked = tokio::select! {
             biased;
-            locked = self.lock.acquire_with_timeout(wait) => locked?,
+            locked = acquisition => locked?,
             done = self.wait_until_done(&trigger) => return Ok(skip(done.run, &done.warning)),
         };
         if let Some(locked) = locked {
-            return Started::begin(locked, trigger).await;
+            return Started::begin(locked, StartJobRequest { trigger: Some(trigger), ..Default::default() })
+                .await;
         }
 
         let last = self.check(&trigger).await?;
@@ -245,12 +250,7 @@ impl Once {
 
     /// Validates the options and returns the trigger of a run that starts now.
     fn current_trigger(&self) -> Result<JobTrigger, Error> {
-        if !self.lock.is_exclusive() {
-            let name = self.lock.name();
-            return Err(Error::Setup(format!(
-                "the job {name} needs an exclusive lock, not a shared one or permits"
-            )));
-        }
+        self.lock.check_for_job()?;
         if let Some(period) = self.period.filter(|period| period.is_zero() || period.subsec_nanos() != 0) {
             let text =
                 format!("the period must be a whole number of seconds and at least 1s, got {period:?}");

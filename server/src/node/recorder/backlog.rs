@@ -8,7 +8,9 @@ use std::sync::{Arc, OnceLock};
 
 use prost::Message;
 use tenure_proto::internal::EventGap;
+use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::HistoryEntry;
+use tenure_proto::tenure::v1::JobScheduleRecord;
 use tenure_proto::tenure::v1::history_entry::Kind;
 use tenure_recipes::Root;
 use tenure_state::events::Id;
@@ -58,9 +60,9 @@ impl Class {
 
     /// Returns whether changes of `name` may have been omitted in a gap of this class.
     pub(super) fn is_affected(self, gap: &EventGap, name: &str) -> bool {
-        let escaped = Root::at("").key(&[name]);
-        let hash = hash(if self == Class::Runs { name.as_bytes() } else { &escaped });
-        gap.names.get(hash / 64).is_none_or(|bits| bits & (1 << (hash % 64)) != 0)
+        let is_set = |hash: usize| gap.names.get(hash / 64).is_none_or(|bits| bits & (1 << (hash % 64)) != 0);
+        // The name is escaped in all keys but that of a job's record.
+        is_set(hash(&Root::at("").key(&[name]))) || (self == Class::Runs && is_set(hash(name.as_bytes())))
     }
 }
 
@@ -294,12 +296,21 @@ fn classify(event: &Event) -> Option<(Class, &[u8])> {
         (role.starts_with(b"/holder/") || role.starts_with(b"/upgraded/")).then_some((Class::Grants, name))
     } else if !is_deletion && let Some((name, role)) = split(key, b"election/") {
         role.starts_with(b"/term/past/").then_some((Class::Terms, name))
+    } else if !is_deletion && let Some((name, role)) = split(key, b"job/") {
+        (role == b"/schedule" && has_new_gap(event)).then_some((Class::Runs, name))
     } else if is_deletion && let Some((name, _)) = split(key, b"departures/") {
         Some((Class::Instances, name))
     } else {
         let (name, role) = split(key, b"registry/")?;
         role.starts_with(b"/instance/").then_some((Class::Instances, name))
     }
+}
+
+/// Returns false if a write of a job's schedule certainly records no gap, as that of most starts.
+fn has_new_gap(event: &Event) -> bool {
+    let gap = |record: &[u8]| JobScheduleRecord::decode(KeyValue::decode(record).ok()?.value).ok()?.gap;
+    let previous = if let Previous::Record(record) = &event.previous { gap(record) } else { None };
+    gap(&event.record).is_some_and(|gap| previous != Some(gap))
 }
 
 /// Splits what follows `prefix` into a name and the rest, which begins with a slash.

@@ -12,10 +12,12 @@ use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::ended::How;
 use tenure_proto::tenure::v1::history_entry::{Kind, State};
+use tenure_proto::tenure::v1::job_gap::Cause;
 use tenure_proto::tenure::v1::{
-    ElectionTerm, Ended, Health, HistoryEntry, InstanceRecord, LockBroken, LockHolding, RevocationRecord,
-    Tombstone,
+    ElectionTerm, Ended, Health, HistoryEntry, InstanceRecord, JobGap, JobScheduleRecord, LockBroken,
+    LockHolding, RevocationRecord, Tombstone,
 };
+use tenure_recipes::job::{describe_gap, format_time};
 use tenure_recipes::layout::{ElectionKey, InstanceKey, InternalKey, LockKey, RegistryKey};
 use tenure_recipes::{ROOT, check};
 use tenure_state::{Previous, Records, Revision};
@@ -41,7 +43,11 @@ fn read_change(view: &View, change: &Selected) -> Vec<HistoryEntry> {
     let previous = previous.and_then(|record| KeyValue::decode(record).ok()).unwrap_or_default();
 
     let entries = match &InternalKey::parse(&event.key) {
-        None => Vec::from_iter(finished_run(change, &previous)),
+        None => Vec::from_iter(job_change(change, &previous)),
+        Some(InternalKey::JobSchedule(name)) => {
+            let [before, gap] = [&previous, &event.key_value()].map(|kv| decode::<JobScheduleRecord>(kv).gap);
+            Vec::from_iter(gap.filter(|gap| before != Some(*gap)).map(|gap| job_gap(name, &gap)))
+        }
         Some(InternalKey::Registry(RegistryKey::Instance { service, id, .. })) => {
             Vec::from_iter(reader.instance_change(service, id, change, &previous))
         }
@@ -270,10 +276,48 @@ fn term(name: &str, kv: &KeyValue) -> HistoryEntry {
     }
 }
 
-/// Returns the run whose result a change has written for the first time.
-fn finished_run(change: &Selected, previous: &KeyValue) -> Option<HistoryEntry> {
+/// Returns what a change of a job's record has written for the first time: a gap, a skip or a result.
+fn job_change(change: &Selected, previous: &KeyValue) -> Option<HistoryEntry> {
     let name = str::from_utf8(&change.event.key).ok()?.strip_prefix("once/")?;
     check::name("job", name).ok()?;
+    let record = Record::decode(name, &change.event.key_value().value).ok()?;
+
+    match Record::decode(name, &previous.value).ok().filter(|before| before.token == record.token) {
+        None if record.state == RunState::Started => record.gap().map(|gap| job_gap(name, &gap)),
+        Some(before) if before.skipped_unix_ms != record.skipped_unix_ms => {
+            let unix_ms = record.skipped_unix_ms?;
+            Some(HistoryEntry {
+                reason: format!(
+                    "the run at {} had taken the slot",
+                    format_time(record.triggered_unix_ms() / 1_000)
+                ),
+                start_unix_ms: unix_ms,
+                end_unix_ms: unix_ms,
+                slot: record.slot,
+                ..entry(Kind::Job, name, State::Skipped, "", &BTreeMap::new())
+            })
+        }
+        _ => finished_run(name, change, previous),
+    }
+}
+
+fn job_gap(name: &str, gap: &JobGap) -> HistoryEntry {
+    let state = match gap.cause() {
+        Cause::Missed => State::Missed,
+        Cause::Paused => State::Paused,
+        Cause::Unknown | Cause::Unspecified => State::Unknown,
+    };
+    HistoryEntry {
+        reason: describe_gap(gap),
+        start_unix_ms: gap.first_slot.saturating_mul(1_000),
+        end_unix_ms: gap.unix_ms,
+        slot: gap.first_slot,
+        ..entry(Kind::Job, name, state, "", &BTreeMap::new())
+    }
+}
+
+/// Returns the run whose result a change has written for the first time.
+fn finished_run(name: &str, change: &Selected, previous: &KeyValue) -> Option<HistoryEntry> {
     let mut entry = run(name, &change.event.key_value()).filter(|run| run.state() != State::Running)?;
     if entry.end_unix_ms == 0 {
         entry.end_unix_ms = change.unix_ms;
@@ -292,8 +336,9 @@ fn run(name: &str, kv: &KeyValue) -> Option<HistoryEntry> {
     };
 
     let exit = record.exit_code.filter(|code| *code != 0).map(|code| format!("exit code {code}"));
+    let manual = record.greatest_slot.map(|_| "manual run".to_owned());
     Some(HistoryEntry {
-        reason: exit.into_iter().chain(record.error).collect::<Vec<_>>().join(": "),
+        reason: manual.into_iter().chain(exit).chain(record.error).collect::<Vec<_>>().join(": "),
         host: record.host,
         pid: if record.pid == 0 { String::new() } else { record.pid.to_string() },
         token: record.token,

@@ -12,7 +12,7 @@ use crate::connection::Endpoints;
 use crate::failure::Failure;
 use crate::output::elections::ELECTIONS;
 use crate::output::instances::{format_protection_end, protection_json};
-use crate::output::jobs::{JOBS, LastRun};
+use crate::output::jobs::{JOBS, Job};
 use crate::output::locks::LOCKS;
 use crate::output::table::{Column, Listing, Table};
 use crate::output::{Format, Output, hex, hosts, print_json, print_line, problems, warn};
@@ -154,7 +154,7 @@ impl Ls {
         let prefix = &self.prefix;
         Ok(match kind {
             Kind::Locks => LOCKS.list(&pages::locks(client, prefix).await?),
-            Kind::Jobs => JOBS.list(&LastRun::list(client, prefix).await?),
+            Kind::Jobs => JOBS.list(&Job::list(client, prefix).await?),
             Kind::Elections => ELECTIONS.list(&pages::elections(client, prefix).await?),
             Kind::Services => list_services(client, prefix, problems).await?,
             Kind::Hosts => hosts::list(client, prefix).await?,

@@ -13,13 +13,13 @@ use crate::connection::Endpoints;
 use crate::duration;
 use crate::failure::Failure;
 use crate::output::elections::{CANDIDATES, TERMS, format_leader};
-use crate::output::jobs::{JOBS, LastRun};
+use crate::output::jobs::Job;
 use crate::output::locks::{self, HOLDERS, LOCKS};
 use crate::output::{Format, Output, escape, instances, print_json, print_line, problems};
 
 const SHOW: &str = "\
-Shows every lock, election and service with this name. For the lock of a job that runs with
---once-per, also shows when and where the job last ran, and its result.
+Shows every lock, election and service with this name. For the lock of a job, also shows when and
+where the job last ran, its result, and its schedule with the next three times and the runners.
 
 Examples:
   tenure show jobs/nightly
@@ -93,16 +93,16 @@ impl Show {
 }
 
 /// Returns the lock as text and JSON, or `None` if it has no holder, no waiter, no delay and no
-/// recorded run.
+/// job.
 async fn describe_lock(client: &Client, name: &str) -> Result<Option<(String, Value)>, Failure> {
     let state = inspect_lock(client, name).await?;
-    let last_run = LastRun::read(client, name).await?;
+    let job = Job::read(client, name).await?;
     let summary = LockSummary { name: name.to_owned(), ..state.lock.clone().unwrap_or_default() };
     let is_free = state.holders.is_empty()
         && state.waiters.is_empty()
         && summary.delay.is_none()
         && summary.revoked.is_empty();
-    if is_free && last_run.is_none() {
+    if is_free && job.is_none() {
         return Ok(None);
     }
 
@@ -115,9 +115,9 @@ async fn describe_lock(client: &Client, name: &str) -> Result<Option<(String, Va
     json["holders"] = HOLDERS.array(&state.holders);
     json["waiters"] = locks::queue(&state.waiters).objects.into();
 
-    if let Some(last_run) = last_run {
-        text.push_str(&format!("\n\n{}", last_run.text()));
-        json["lastRun"] = JOBS.object(&last_run);
+    if let Some(job) = job {
+        text.push_str(&format!("\n\n{}", job.text()));
+        job.extend_json(&mut json);
     }
     Ok(Some((text, json)))
 }

@@ -15,7 +15,7 @@ use super::queries::{inspect_election, inspect_lock, leader_process};
 use crate::connection::Endpoints;
 use crate::failure::Failure;
 use crate::output::elections::format_leader;
-use crate::output::jobs::LastRun;
+use crate::output::jobs::Job;
 use crate::output::{escape, events, instances, print_line, problems, warn};
 use crate::{duration, labels, moment};
 
@@ -74,7 +74,7 @@ impl Why {
         {
             paragraphs.push(instances::explain(&self.name, &found, protection.as_ref()));
         }
-        let job = if lock.is_some() { LastRun::read(&client, &self.name).await? } else { None };
+        let job = if lock.is_some() { Job::read(&client, &self.name).await? } else { None };
         let problems = problems::of_name(&client, &self.name).await?;
         let is_free = lock.as_ref().is_some_and(|lock| lock.holders.is_empty());
         // If the name is that of something else, a free lock is not mentioned.
@@ -95,7 +95,7 @@ impl Why {
                  task, free it with `tenure del {name}`."
             ));
         }
-        paragraphs.extend(job.as_ref().map(LastRun::explain));
+        paragraphs.extend(job.as_ref().map(Job::explain));
         paragraphs.extend(problems.iter().map(problems::describe));
         paragraphs.extend(events::explain_past(&client, &self.name).await?);
 

@@ -29,12 +29,12 @@ and is then killed with all its descendants before another client can acquire th
 killed if `tenure` dies.
 
 A lock only prevents overlap: if cron starts a short job on three hosts, it runs three times. With
---once-per, the first host records the start of the period (the slot, in TENURE_SLOT as Unix
-seconds) in the key once/NAME, and the others exit with 0. Days start at midnight UTC and weeks on
-Thursday; use --time-zone for local days, and --slot for months. The wait for the lock ends with the
-period, and lasts at least 3s, also with --try. `tenure show NAME` prints the latest run, and
-`tenure retire job NAME` resets the job. --rerun makes up a failed or missed run without using up the
-current period; it exits with 77 if there is none.
+--cron and the crontab's own expression, the first host records the scheduled time (the slot, in
+TENURE_SLOT as Unix seconds) in the key once/NAME, and the others exit with 0. With --once-per, the
+slot is the start of the period instead; days start at midnight UTC and weeks on Thursday. The wait
+for the lock ends with the slot, and lasts at least 3s, also with --try. `tenure show NAME` prints the
+latest run, and `tenure retire job NAME` resets the job. --rerun makes up a failed or missed run; it
+exits with 77 if there is none. `tenure job serve` needs no crontab.
 
 Locks are not reentrant. A nested `tenure lock` or `tenure elect` that would wait for its own caller
 fails with 77, or with 75 if --wait is set. Callers are identified by TENURE_OUTER_SESSIONS; unset
@@ -49,16 +49,16 @@ the request; 124 --timeout expired; 126 the command is not executable; 127 it wa
 75, 77, 126 and 127 the command was not run.
 
 Examples:
-  tenure lock jobs/nightly --once-per 1d --wait 1h --quiet -- ./nightly.sh
+  tenure lock jobs/nightly --cron '0 2 * * *' --time-zone Europe/London --quiet -- ./nightly.sh
+  tenure lock jobs/sync --once-per 1h --wait 10m --retry -- ./sync.sh
   tenure lock jobs/nightly --rerun -- ./nightly.sh
-  tenure lock jobs/invoices --slot $(date -u +%Y-%m-01) --retry -- ./invoices.sh
   tenure lock cache/refresh --try -- ./refresh.sh || [ $? = 75 ]
   tenure lock db/schema --wait 10m --ttl 30s -- ./migrate.sh
   tenure lock jobs/backup --timeout 1h --stop-timeout 5s -- ./backup.sh
   tenure lock catalogue --shared -- ./read-only-report.sh";
 
 /// The consequence of a failed release.
-const UNRELEASED: &str = "the lock will be released when its session expires";
+pub const UNRELEASED: &str = "the lock will be released when its session expires";
 
 /// Options for acquiring a lock.
 #[derive(Args)]
@@ -66,9 +66,16 @@ pub struct AcquireArgs {
     /// Fail immediately if the lock is not available
     #[arg(long, conflicts_with = "wait")]
     r#try: bool,
-    /// Maximum time to wait, also for an unavailable cluster [default: unlimited, or until the period of a job ends]
+    /// Maximum time to wait, also for an unavailable cluster [default: unlimited, or until the next slot of a job]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     wait: Option<Duration>,
+    #[command(flatten)]
+    hold: HoldArgs,
+}
+
+/// Options for running a command under a lock.
+#[derive(Args)]
+pub struct HoldArgs {
     /// Session TTL: the failover delay if this machine dies; outages below half of it are tolerated
     #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = duration::parse_ttl)]
     ttl: Duration,
@@ -80,7 +87,7 @@ pub struct AcquireArgs {
     #[command(flatten)]
     labels: labels::LabelOptions,
     #[command(flatten)]
-    endpoints: Endpoints,
+    pub endpoints: Endpoints,
     /// Command to run while the lock is held
     #[arg(last = true, required = true, value_name = "CMD")]
     command: Vec<OsString>,
@@ -115,25 +122,16 @@ impl AcquireArgs {
         once: &OnceArgs,
         configure: impl Fn(Lock) -> Lock,
     ) -> Result<u8, Failure> {
-        self.stop.check_ttl(self.ttl)?;
+        self.hold.check(once.is_job())?;
+        let mut slot_left = once.slot_left()?.filter(|_| self.wait_limit().is_none());
 
-        if once.is_job() {
-            runnable::check(&self.command[0])?;
-        }
-
-        let client = self.endpoints.client().map_err(Failure::before_command)?;
-        let labels = self.labels.labels(&self.command);
+        let HoldArgs { ttl, labels, endpoints, command, .. } = &self.hold;
+        let client = endpoints.client().map_err(Failure::before_command)?;
         let is_standby = self.wait_limit().is_none() && !once.is_job();
-        let patience = is_standby.then(|| Patience::new(self.ttl));
-        let session = open_session(&client, self.ttl, labels.clone(), name, &mut self.wait, patience).await?;
-
-        let mut lock = configure(client.lock(name)).replaceable_session(&session).nested_in(outer_sessions());
-        for (key, value) in labels {
-            lock = lock.label(key, value);
-        }
-        if let Some(delay) = self.delay {
-            lock = lock.delay(delay);
-        }
+        let patience = is_standby.then(|| Patience::new(*ttl));
+        let wait = if slot_left.is_some() { &mut slot_left } else { &mut self.wait };
+        let session = open_session(&client, *ttl, labels.labels(command), name, wait, patience).await?;
+        let lock = configure(self.hold.lock(&client, name)).replaceable_session(&session);
 
         let result = if once.is_job() {
             self.run_once(name, &lock, &session, once).await
@@ -156,7 +154,7 @@ impl AcquireArgs {
                 return lock.acquire_within(wait).await;
             }
 
-            let mut patience = Patience::new(self.ttl);
+            let mut patience = Patience::new(self.hold.ttl);
             loop {
                 match lock.acquire().await {
                     Ok(grant) => return Ok(Some(grant)),
@@ -167,7 +165,8 @@ impl AcquireArgs {
         let grant = self.wait_for(acquisition, name, session).await?;
         let grant = grant.ok_or_else(|| Failure::not_acquired(busy_message(name)))?;
 
-        let result = self.run_command(&grant, None).await;
+        let result = self.hold.run_command(&grant, None).await;
+        prepare_exit(&grant);
         release_or_warn(grant.release(), UNRELEASED).await;
         result
     }
@@ -190,7 +189,7 @@ impl AcquireArgs {
         let started = match self.wait_for(job.start(), name, session).await? {
             Start::Started(started) => started,
             Start::Skipped(run) => {
-                once.report_skip(lock, name, slot, &run).await?;
+                once.report_skip(session.current().client(), name, slot, &run).await?;
                 return Ok(0);
             }
             Start::Busy => {
@@ -202,7 +201,8 @@ impl AcquireArgs {
         if let Some(previous) = &previous {
             once.report_new_slot(name, started.record(), previous);
         }
-        let result = self.run_command(&started, Some(slot)).await;
+        let result = self.hold.run_command(&started, Some(started.record().slot)).await;
+        prepare_exit(&started);
         once::record_result(&started, &result).await;
         release_or_warn(started.release(), UNRELEASED).await;
         result
@@ -226,10 +226,27 @@ impl AcquireArgs {
         let acquired = result_or_signal.map_err(|signal| interrupted(signal, name))?;
         acquired.map_err(|error| acquire_failure(error, self.wait_limit().is_some()))
     }
+}
+
+impl HoldArgs {
+    /// Checks the options. A job's command must also exist, because a start uses up its slot.
+    pub fn check(&self, is_job: bool) -> Result<(), Failure> {
+        self.stop.check_ttl(self.ttl)?;
+        if is_job { runnable::check(&self.command[0]) } else { Ok(()) }
+    }
+
+    /// Returns the exclusive lock `name` with these options.
+    pub fn lock(&self, client: &Client, name: &str) -> Lock {
+        let mut lock = client.lock(name).ttl(self.ttl).nested_in(outer_sessions());
+        for (key, value) in self.labels.labels(&self.command) {
+            lock = lock.label(key, value);
+        }
+        if let Some(delay) = self.delay { lock.delay(delay) } else { lock }
+    }
 
     /// Runs the command and returns its exit code once all its descendants have ended. The caller
     /// must then release even a lost lock, which tells successors that they need not wait any longer.
-    async fn run_command(&self, grant: &Locked, slot: Option<i64>) -> Result<u8, Failure> {
+    pub async fn run_command(&self, grant: &Locked, slot: Option<i64>) -> Result<u8, Failure> {
         let mut environment = environment(grant, &self.endpoints);
         environment.extend(slot.map(|slot| ("TENURE_SLOT", slot.to_string())));
         let mut running = Running::start(Job {
@@ -244,18 +261,19 @@ impl AcquireArgs {
             let request = grant.release_requested().await;
             format!("{} requested the release of the lock: {}", request.by, request.reason)
         };
-        let result = match running.wait(wait_for_loss(grant), request).await {
+        match running.wait(wait_for_loss(grant), request).await {
             // Fail a job that was asked to stop: many programs then exit with 0 before they are done.
             Ok(0) if slot.is_some() && running.was_asked_to_stop() => {
                 Err(Failure::failed("the job was asked to stop, and so counts as failed"))
             }
             result => result,
-        };
-
-        // The few calls that remain are not worth the search for a faster member.
-        grant.session().client().clone().ordered_endpoints();
-        result
+        }
     }
+}
+
+/// Ends the search for a faster member, which the few calls that remain are not worth.
+fn prepare_exit(grant: &Locked) {
+    grant.session().client().clone().ordered_endpoints();
 }
 
 fn busy_message(name: &str) -> String {

@@ -16,7 +16,7 @@ pub const INVALID_RUN: &str = "INVALID_RUN";
 #[serde(from = "Record", into = "Record")]
 #[non_exhaustive]
 pub struct Run {
-    /// Start of the slot, in Unix seconds.
+    /// Start of the slot, in Unix seconds. For an extra run, the time at which it was requested.
     pub slot: i64,
     /// 0 if the run had an explicit slot and no period.
     pub period_s: i64,
@@ -43,6 +43,10 @@ pub struct Run {
     pub last_success_unix_ms: Option<i64>,
     /// The previous run failed or was interrupted.
     pub follows_failure: bool,
+    /// The crontab expression under which the run was started.
+    pub cron: Option<String>,
+    /// The run was requested with `tenure job trigger`.
+    pub manual: bool,
 }
 
 /// Converts in both directions. `Run` is a type of its own because it has this crate's errors.
@@ -50,20 +54,22 @@ macro_rules! convert_fields {
     ($($field:ident)*) => {
         impl From<Record> for Run {
             fn from(record: Record) -> Run {
-                Run { $($field: record.$field),* }
+                let trigger_unix_ms = record.trigger_unix_ms.map(|_| record.usual_unix_ms());
+                Run { trigger_unix_ms, manual: record.greatest_slot.is_some(), $($field: record.$field),* }
             }
         }
 
         impl From<Run> for Record {
             fn from(run: Run) -> Record {
-                Record { $($field: run.$field),* }
+                let (trigger_unix_ms, greatest_slot) = (run.trigger_unix_ms, run.manual.then_some(run.slot));
+                Record { trigger_unix_ms, greatest_slot, $($field: run.$field),*, ..Record::default() }
             }
         }
     };
 }
 convert_fields!(
     slot period_s host pid token attempt started_unix_ms state finished_unix_ms exit_code error
-    trigger_unix_ms time_zone overdue_after_s last_success_unix_ms follows_failure
+    time_zone overdue_after_s last_success_unix_ms follows_failure cron
 );
 
 impl Run {
@@ -117,6 +123,8 @@ impl From<JobRun> for Run {
             overdue_after_s: run.overdue_after_s,
             last_success_unix_ms: run.last_success_unix_ms,
             follows_failure: run.follows_failure,
+            cron: Some(run.cron).filter(|expression| !expression.is_empty()),
+            manual: run.manual,
         }
     }
 }

@@ -1,9 +1,12 @@
 //! The part of a job that happens under its lock: recording the start, and later the result.
 
+use std::fmt::Display;
 use std::ops::Deref;
+use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
-use tenure_proto::tenure::v1::{FinishJobRequest, JobTrigger, StartJobRequest};
+use futures::FutureExt;
+use tenure_proto::tenure::v1::{FinishJobRequest, StartJobRequest};
 
 use super::Start;
 use super::record::{Run, explain_denial};
@@ -40,15 +43,15 @@ impl Deref for Started {
 }
 
 impl Started {
-    /// Records the start of the trigger's slot. Releases the lock instead if the slot is done or on an error.
-    pub(super) async fn begin(locked: Locked, trigger: JobTrigger) -> Result<Start, Error> {
+    /// Records the start for the trigger or the offer in `request`. Releases the lock instead if nothing
+    /// is due, or on an error.
+    pub(super) async fn begin(locked: Locked, request: StartJobRequest) -> Result<Start, Error> {
         let running = Some(locked.start_work());
         locked.check()?;
 
         let (host, pid) = host_and_pid();
         let name = locked.name().to_owned();
-        let request =
-            StartJobRequest { name, trigger: Some(trigger), token: locked.token(), host, pid: pid.into() };
+        let request = StartJobRequest { name, token: locked.token(), host, pid: pid.into(), ..request };
         let send = |channel, request| async move { jobs(channel).start(request).await };
         let start = || locked.session().core().client.call(Retry::Idempotent, request.clone(), send);
 
@@ -68,6 +71,30 @@ impl Started {
         // If this fails, the lock is released in the background.
         let _ = locked.release().await;
         not_started
+    }
+
+    /// Runs `work`, records its result, and releases the lock. From the outside in, the errors are a
+    /// panic, the loss of the lock, and the error of `work`.
+    pub(super) async fn run<T, E: Display, A: Future<Output = Result<T, E>>>(
+        self: Box<Self>,
+        work: impl FnOnce(Held, Run) -> A,
+    ) -> std::thread::Result<Result<Result<T, E>, Error>> {
+        let guarded = self.supervise(|| work(self.held(), self.run.clone()));
+        let output = AssertUnwindSafe(guarded).catch_unwind().await;
+
+        let result = match &output {
+            Ok(Ok(Ok(_))) => Ok(()),
+            Ok(Ok(Err(error))) => Err(error.to_string()),
+            Ok(Err(loss)) => Err(loss.to_string()),
+            Err(_) => Err("the job panicked".to_owned()),
+        };
+        if let Err(error) = self.record_result(result).await {
+            tracing::warn!(name = self.name(), %error, "cannot record the job's result");
+        }
+
+        // If this fails, the lock is released in the background.
+        let _ = self.release().await;
+        output
     }
 
     /// Returns the record of this run, with its slot and attempt.

@@ -1,13 +1,15 @@
-//! The options of `tenure lock` for jobs that start at most once per period.
+//! The options of `tenure lock` for jobs that start at most once per slot.
 
 use std::io::IsTerminal;
 use std::time::Duration;
 
+use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args};
 use jiff::Timestamp;
-use tenure_client::{Lock, Once, Run, RunState, Started};
+use tenure_client::{Client, Lock, Once, Run, RunState, Started};
 use tenure_proto::job::{PERIOD_MAX, Record};
-use tenure_proto::tenure::v1::JobTrigger;
+use tenure_proto::tenure::v1::check_job_response::Outcome;
+use tenure_proto::tenure::v1::{CheckJobRequest, JobTrigger};
 use tenure_recipes::Refusal;
 use tenure_recipes::job::{JITTER_DIVISOR, Slot, Zone, missed};
 
@@ -15,12 +17,19 @@ use crate::failure::Failure;
 use crate::output::{jobs, warn};
 use crate::{duration, signals};
 
-/// Time limit for reading the previous run, which serves only to recognise a mistaken run by hand.
-const PREVIOUS_RUN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time limit for a read that serves only to recognise a mistaken run by hand, or to explain a skip.
+const ADVICE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The default wait for a cluster that is down, if the slot has no end.
+const ENDLESS: Duration = Duration::from_hours(100 * 366 * 24);
 
 #[derive(Args, Default)]
 #[command(group = ArgGroup::new("schedule").multiple(true).conflicts_with("shared"))]
 pub struct OnceArgs {
+    /// Start CMD at most once for each time of this crontab expression, across all hosts; a start
+    /// belongs to the latest such time
+    #[arg(long, value_name = "EXPRESSION", value_parser = NonEmptyStringValueParser::new(), group = "schedule",
+        conflicts_with_all = ["once_per", "slot"])]
+    cron: Option<String>,
     /// Start CMD at most once per period across all hosts; periods, such as 1h, 1d or 1w, are
     /// aligned to UTC or --time-zone
     #[arg(long, value_name = "DURATION", value_parser = parse_period, group = "schedule")]
@@ -28,14 +37,14 @@ pub struct OnceArgs {
     /// Start CMD at most once for this scheduled time: RFC 3339, a date or Unix seconds
     #[arg(long, value_name = "TIME", value_parser = parse_slot, group = "schedule")]
     slot: Option<NamedSlot>,
-    /// Time zone of the periods and of a date in --slot, such as Europe/London [default: UTC]
+    /// Time zone of --cron, of the periods and of a date in --slot, such as Europe/London [default: UTC]
     #[arg(long, value_name = "ZONE", value_parser = parse_zone, requires = "schedule", conflicts_with = "shared")]
     time_zone: Option<Zone>,
     /// Report the job as overdue this long after its latest start, or `never`; for schedules with
     /// gaps [default: when a whole period has passed without a run]
     #[arg(long, value_name = "DURATION", value_parser = parse_overdue_after, requires = "schedule", conflicts_with = "shared")]
     overdue_after: Option<Duration>,
-    /// Start CMD again if its run in this period failed or was interrupted
+    /// Start CMD again if its run in this slot failed or was interrupted
     #[arg(long, requires = "schedule", conflicts_with = "shared")]
     retry: bool,
     /// Run the latest due slot, which must have failed or been missed, with the job's schedule
@@ -51,7 +60,7 @@ pub struct OnceArgs {
 
 /// The value of `--slot`, in Unix seconds. A date stands for its midnight in UTC.
 #[derive(Clone, Copy)]
-enum NamedSlot {
+pub enum NamedSlot {
     Time(i64),
     Date(i64),
 }
@@ -66,7 +75,21 @@ pub struct Plan {
 
 impl OnceArgs {
     pub fn is_job(&self) -> bool {
-        self.slot.is_some() || self.once_per.is_some() || self.rerun
+        self.cron.is_some() || self.slot.is_some() || self.once_per.is_some() || self.rerun
+    }
+
+    /// Returns the time for which a scheduled start outlasts an outage by default. Fails if the
+    /// expression is invalid.
+    pub fn slot_left(&self) -> Result<Option<Duration>, Failure> {
+        let end = match self.select_slot() {
+            Err(refusal) if self.cron.is_some() => return Err(Failure::usage(refusal.text)),
+            Ok(slot) if !self.rerun => slot.end,
+            _ => return Ok(None),
+        };
+
+        // A named slot may have ended already, and then gets the time of a period.
+        let left_ms = end.and_then(|end| u64::try_from(end * 1_000 - self.trigger_unix_ms).ok());
+        Ok(Some(left_ms.map(Duration::from_millis).or(self.once_per).unwrap_or(ENDLESS)))
     }
 
     /// Selects the slot, and prepares the job for it.
@@ -74,7 +97,7 @@ impl OnceArgs {
         // An invalid slot is refused when the job is started.
         let slot = self.select_slot().map_or(-1, |slot| slot.start);
         if !self.rerun {
-            let previous = tokio::time::timeout(PREVIOUS_RUN_TIMEOUT, lock.last_run()).await;
+            let previous = tokio::time::timeout(ADVICE_TIMEOUT, lock.last_run()).await;
             let previous = previous.ok().and_then(Result::ok).flatten();
             if let Some(previous) = previous.as_ref().filter(|_| std::io::stdin().is_terminal()) {
                 self.check_manual_run(lock, name, slot, previous).await?;
@@ -86,6 +109,10 @@ impl OnceArgs {
         let run = lock.last_run().await?.ok_or_else(|| Failure::failed(refusal("it has never run")))?;
         if run.state == RunState::Started && !lock.is_interrupted(&run).await? {
             return Err(Failure::not_acquired(refusal("it is still running")));
+        }
+
+        if let Some(cron) = &run.cron {
+            return self.plan_scheduled_rerun(lock, name, cron, &run);
         }
 
         // `--slot` can also select a failed run before a missed one.
@@ -118,6 +145,36 @@ impl OnceArgs {
         Ok(Plan { job, slot, previous: None })
     }
 
+    /// Prepares the latest slot of the expression under which `run` was started, unless that has succeeded.
+    fn plan_scheduled_rerun(&self, lock: &Lock, name: &str, cron: &str, run: &Run) -> Result<Plan, Failure> {
+        let time_zone = run.time_zone.clone().unwrap_or_default();
+        let trigger = JobTrigger {
+            unix_ms: self.trigger_unix_ms,
+            cron: cron.to_owned(),
+            time_zone: time_zone.clone(),
+            retry: true,
+            ..JobTrigger::default()
+        };
+        let slot = Slot::of(&trigger).map_err(|refusal| Failure::failed(refusal.text))?;
+
+        let latest = jobs::format_slot(slot.start);
+        let refusal = |cause: String| {
+            Failure::failed(format!("cannot rerun {name}: {cause}; see `tenure show {name}`"))
+        };
+        if self.slot.is_some() && self.select_slot().is_ok_and(|named| named.start != slot.start) {
+            return Err(refusal(format!("--slot differs from its latest slot {latest}")));
+        }
+        if slot.is_done_by(&run.clone().into()) {
+            return Err(refusal(format!("its latest slot {latest} has had its run")));
+        }
+
+        // A named slot may also be one from before a recovery.
+        let job = lock.clone().once_per_cron(cron).time_zone(time_zone).slot(slot.start).retry();
+        let limit = run.overdue_after_s.map(|after_s| Duration::from_secs(after_s.unsigned_abs()));
+        let job = if let Some(limit) = limit { job.overdue_after(limit) } else { job };
+        Ok(Plan { job, slot: slot.start, previous: None })
+    }
+
     fn prepare(&self, lock: Lock, slot: i64) -> Once {
         if self
             .overdue_after
@@ -127,10 +184,11 @@ impl OnceArgs {
             warn("--overdue-after counts from the latest start, so it should be longer than the period");
         }
 
-        let once = match self.once_per {
-            Some(period) if self.slot.is_none() => lock.once_per(period),
-            Some(period) => lock.once_per(period).slot(slot),
-            None => lock.once_for(slot),
+        let once = match (&self.cron, self.once_per) {
+            (Some(cron), _) => lock.once_per_cron(cron),
+            (None, Some(period)) if self.slot.is_none() => lock.once_per(period),
+            (None, Some(period)) => lock.once_per(period).slot(slot),
+            (None, None) => lock.once_for(slot),
         };
         let once = once.triggered_at(self.trigger_unix_ms).time_zone(self.zone_name());
         let once = if let Some(after) = self.overdue_after { once.overdue_after(after) } else { once };
@@ -188,24 +246,42 @@ impl OnceArgs {
         }
     }
 
-    /// Prints why `slot` is skipped. `--quiet` hides that, unless the schedule has changed. Fails for
-    /// a rerun, which another run has overtaken.
-    pub async fn report_skip(&self, lock: &Lock, name: &str, slot: i64, run: &Run) -> Result<(), Failure> {
+    /// Prints why `slot` is skipped. `--quiet` hides that, unless the server finds the skip surprising.
+    /// Fails for a rerun, which a pause or another run has prevented.
+    pub async fn report_skip(
+        &self,
+        client: &Client,
+        name: &str,
+        slot: i64,
+        run: &Run,
+    ) -> Result<(), Failure> {
         let record = run.clone().into();
+        let trigger = if self.rerun {
+            JobTrigger { slot: Some(slot), ..JobTrigger::default() }
+        } else {
+            self.trigger()
+        };
+        let request = CheckJobRequest { name: name.to_owned(), trigger: Some(trigger) };
+        let checked = tokio::time::timeout(ADVICE_TIMEOUT, client.admin().check_job(request)).await;
+        let checked = checked.ok().and_then(Result::ok).filter(|checked| checked.outcome() == Outcome::Done);
+        let (warning, is_paused) =
+            checked.map(|checked| (checked.warning, checked.paused)).unwrap_or_default();
+
         if self.rerun {
-            let text = format!("cannot rerun {name}: it was started on {} meanwhile", jobs::process(&record));
-            return Err(Failure::not_acquired(text));
+            let started = format!("it was started on {} meanwhile", jobs::process(&record));
+            let cause = if is_paused { "it is paused" } else { &started };
+            return Err(Failure::not_acquired(format!("cannot rerun {name}: {cause}")));
         }
-        if let Ok(Some(warning)) = self.select_slot().and_then(|slot| slot.check_skip(name, &record)) {
-            warn(&warning);
+        if self.quiet && (is_paused || warning.is_empty()) {
             return Ok(());
         }
-        if self.quiet {
+        if !warning.is_empty() {
+            warn(&warning);
             return Ok(());
         }
 
         // The skip stands even if the state of the other run cannot be determined.
-        let is_interrupted = lock.is_interrupted(run).await.unwrap_or(false);
+        let is_interrupted = client.lock(name).is_interrupted(run).await.unwrap_or(false);
         let started_slot = if run.slot <= slot {
             "it".to_owned()
         } else {
@@ -224,17 +300,22 @@ impl OnceArgs {
     }
 
     fn select_slot(&self) -> Result<Slot, Refusal> {
+        Slot::of(&self.trigger())
+    }
+
+    fn trigger(&self) -> JobTrigger {
         let slot = self.slot.map(|slot| match (slot, &self.time_zone) {
             (NamedSlot::Date(midnight), Some(zone)) => zone.to_unix_s(midnight),
             (NamedSlot::Date(unix_s) | NamedSlot::Time(unix_s), _) => unix_s,
         });
-        Slot::of(&JobTrigger {
+        JobTrigger {
             unix_ms: self.trigger_unix_ms,
+            cron: self.cron.clone().unwrap_or_default(),
             period_s: self.once_per.map_or(0, |period| period.as_secs().cast_signed()),
             time_zone: self.zone_name().to_owned(),
             slot,
             ..JobTrigger::default()
-        })
+        }
     }
 
     fn zone_name(&self) -> &str {
@@ -280,7 +361,7 @@ pub async fn record_result(started: &Started, result: &Result<u8, Failure>) {
 
 fn parse_period(text: &str) -> Result<Duration, String> {
     let period = duration::parse(text).map_err(
-        |_| "expected a number with the unit s, m, h, d or w, such as 1h or 1d, between 1s and 366d; for months, use --slot",
+        |_| "expected a number with the unit s, m, h, d or w, such as 1h or 1d, between 1s and 366d; for months, use --cron",
     )?;
     if period.is_zero() || period.subsec_nanos() != 0 || period > PERIOD_MAX {
         return Err("the period must be a whole number of seconds between 1s and 366d".into());
@@ -295,7 +376,7 @@ fn parse_overdue_after(text: &str) -> Result<Duration, &'static str> {
 }
 
 /// Looks up a time zone. An empty name, as from an unset variable, must not pass for UTC.
-fn parse_zone(name: &str) -> Result<Zone, String> {
+pub fn parse_zone(name: &str) -> Result<Zone, String> {
     if name.is_empty() {
         return Err("expected an IANA name such as Europe/London".into());
     }
@@ -304,7 +385,7 @@ fn parse_zone(name: &str) -> Result<Zone, String> {
 
 /// Parses RFC 3339, a date or Unix seconds. A time without an offset is refused, because hosts in
 /// different time zones would disagree about it.
-fn parse_slot(text: &str) -> Result<NamedSlot, &'static str> {
+pub fn parse_slot(text: &str) -> Result<NamedSlot, &'static str> {
     let time = match text.parse() {
         Ok(unix_s) => Timestamp::from_second(unix_s).ok(),
         Err(_) => text.parse().ok(),
