@@ -27,11 +27,13 @@ const NOUNS = { LOCK: "grants", ELECTION: "terms", JOB: "runs", SERVICE: "change
 export function entryKind({ state: name, reason }) {
   if (["LOST", "SILENT", "REVOKED", "FAILED", "INTERRUPTED", "CRITICAL"].includes(name)) return "bad";
   if (["HELD", "LEADING", "RUNNING", "SUCCEEDED", "PASSING"].includes(name)) return "good";
-  return name === "WARNING" || (name === "RESIGNED" && reason) ? "doubtful" : "idle";
+  return ["WARNING", "MISSED", "UNKNOWN"].includes(name) || (name === "RESIGNED" && reason) ? "doubtful" : "idle";
 }
 
 /** @param {any} entry */
-export function actorOf({ kind, id, host, pid }) {
+export function actorOf({ kind, id, host, pid, token }) {
+  // A gap between runs, or a skip.
+  if (kind === "JOB" && !token) return "no run";
   if (kind === "JOB" && !pid) return host ?? "?";
   return kind === "LOCK" || kind === "JOB" ? who({ host, pid }, id) : id;
 }

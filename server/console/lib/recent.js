@@ -50,6 +50,7 @@ function describe(entry) {
   const { kind, state, id, previous_state } = entry;
   const reason = entry.reason ? `: ${entry.reason}` : "";
   if (kind === "ELECTION") return `${TERM_VERBS[state] ?? "ended the term of"} ${id}${reason}`;
+  if (kind === "JOB" && !entry.token) return `${word(state)}${reason}`;
   if (kind === "JOB") return `${state === "RUNNING" ? "started" : word(state)} on ${actorOf(entry)}${reason}`;
 
   if (["LOST", "DRAINED", "DEREGISTERED"].includes(state)) return `${word(state)} instance ${id}${reason}`;

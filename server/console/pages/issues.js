@@ -13,7 +13,7 @@ const RETIRABLE = new Map([
   ["service", "its policy, its failed instances and their settings"],
   ["host", "its failed instances and kept drains"],
   ["election", "its policy and its terms"],
-  ["job", "the record of its latest run, so the current slot can run again"],
+  ["job", "its schedule and the record of its latest run, so the current slot can run again"],
 ]);
 
 /**

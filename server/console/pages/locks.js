@@ -9,7 +9,7 @@ import { loadLocks } from "../lib/lists.js";
 import { asCommand, empty, facts, link, section, state } from "../lib/parts.js";
 import { Table } from "../lib/table.js";
 import { ago, count, hex, now, span, successorWait, who } from "../lib/text.js";
-import { jobResult, lastRun, loadJobs } from "./jobs.js";
+import { jobResult, lastRun, loadJobs, scheduleOf } from "./jobs.js";
 
 /** @typedef {import("../lib/dom.js").Child} Child */
 /** @typedef {import("../main.js").Context} Context */
@@ -111,7 +111,7 @@ export function lock(context, name, isJob = false) {
     view() {
       const { lock, holders = [], waiters = [], policy = {} } = told;
       return [
-        job && [h("p", { key: "job", class: "summary" }, "Last run: ", jobResult(job)), lastRun(job)],
+        job && [h("p", { key: "job", class: "summary" }, "Last run: ", jobResult(job)), lastRun(job), scheduleOf(job)],
         isJob && !job && empty(`No run of a job named ${name} is recorded.`),
         (!(job || isJob) || holders.length > 0 || lock?.delay || lock?.revoked) && h("p", { key: "lock", class: "summary" }, why(name, told, passed())),
         holders.length > 0 && section("Held by", holderList.view(holders)),

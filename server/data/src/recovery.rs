@@ -11,6 +11,7 @@
 
 mod epochs;
 mod holders;
+mod schedules;
 mod seed;
 mod succession;
 mod sync_keys;

@@ -15,6 +15,7 @@ mod record;
 mod replacement;
 mod replicas;
 mod replicas_operator;
+mod runners;
 mod scripts;
 mod work;
 
@@ -38,6 +39,7 @@ pub use locks::CAPACITY;
 pub use process::Host;
 pub use record::{Holding, LastRun, Mode, Record};
 use replacement::Replacement;
+pub use runners::{SCHEDULED, SLOT_S};
 pub use work::GUARDED;
 
 pub const APPLICATIONS: usize = 6;
@@ -168,6 +170,11 @@ async fn run_application(context: Context) {
     tasks.spawn(jobs::run(context.clone()));
     if context.index.is_multiple_of(2) {
         tasks.spawn(scripts::run(context.clone()));
+    } else {
+        tasks.spawn(runners::run(context.clone()));
+    }
+    if context.index == 0 {
+        tasks.spawn(runners::pause(context.clone()));
     }
 
     context.stop.notified().await;

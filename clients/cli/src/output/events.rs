@@ -206,7 +206,9 @@ fn sentence(entry: &HistoryEntry) -> String {
     let action = match entry.kind() {
         Kind::Lock => format!("held the lock with token {}", entry.token),
         Kind::Election => format!("led in epoch {}", entry.epoch),
-        Kind::Job if is_without_run(entry) => return format!("the job had no run {period}; {state}{reason}."),
+        Kind::Job if is_without_run(entry) => {
+            return format!("the job had no run {period}; {state}{reason}.");
+        }
         Kind::Job => "ran the job".to_owned(),
         Kind::Service | Kind::Unspecified => {
             let preposition = if entry.state() == State::Maintenance { "in " } else { "" };

@@ -38,6 +38,7 @@ mod render;
 mod renewal;
 mod rollback;
 mod runaway;
+mod schedules;
 mod secured;
 mod snapshot;
 mod stopping;

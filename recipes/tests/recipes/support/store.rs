@@ -66,6 +66,7 @@ struct Server {
     /// `None` if terms have no times.
     unix_ms: Option<i64>,
     cluster_id: u64,
+    recovered_unix_ms: Option<i64>,
     is_full: bool,
     /// The value that the next overlapping write permit expects.
     expected_value: Option<Bytes>,
@@ -163,6 +164,12 @@ impl Store {
     /// Continues as a new cluster with the same data, as after a restore.
     pub fn restore(&self) {
         self.server().cluster_id += 1;
+    }
+
+    /// Does [`Store::restore`] at a known time.
+    pub fn restore_at(&self, unix_ms: i64) {
+        self.restore();
+        self.server().recovered_unix_ms = Some(unix_ms);
     }
 
     /// Changes the leader. Leases start with the remaining time that the log knows.
@@ -311,6 +318,10 @@ impl Primitives for Store {
 
     fn cluster_id(&self) -> u64 {
         self.server().cluster_id
+    }
+
+    fn recovered_unix_ms(&self) -> Option<i64> {
+        self.server().recovered_unix_ms
     }
 
     async fn check_space(&self, _bytes: usize) -> Result<(), Failure> {

@@ -20,7 +20,7 @@ use tenure_recipes::{SessionId, session};
 use tenure_state::{Fatal, Key, Lease, LeaseId, LeaseOwner, Machine, Position, Records};
 use tenure_v2 as v2;
 
-use super::{SyncKey, epochs, withheld};
+use super::{SyncKey, epochs, schedules, withheld};
 use crate::apply::Batch;
 use crate::load;
 
@@ -41,6 +41,8 @@ pub struct Holders {
     pub sync_keys: Vec<SyncKey>,
     /// Names the elections whose replicas may have seen later epochs.
     pub epochs: Option<String>,
+    /// Says what becomes of the pauses and slots of jobs.
+    pub schedules: Option<String>,
 }
 
 impl Holders {
@@ -54,6 +56,7 @@ impl Holders {
             withheld,
             sync_keys: SyncKey::find(machine, records),
             epochs: epochs::warning(machine, records),
+            schedules: schedules::warning(machine),
         }
     }
 
@@ -66,6 +69,7 @@ impl Holders {
             .chain(self.withheld.iter().cloned())
             .chain(self.sync_keys.iter().map(SyncKey::warning))
             .chain(self.epochs.clone())
+            .chain(self.schedules.clone())
     }
 }
 

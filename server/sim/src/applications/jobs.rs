@@ -129,7 +129,14 @@ impl Trigger {
         let Some(locked) = lock.acquire_within(LOCK_WAIT).await? else { return Ok(false) };
         let token = locked.token();
         let host = instance_id(context.index);
-        let request = StartJobRequest { name: name.clone(), trigger, token, host, pid: context.pid.into() };
+        let request = StartJobRequest {
+            name: name.clone(),
+            trigger,
+            token,
+            host,
+            pid: context.pid.into(),
+            ..Default::default()
+        };
         let started = call(context, request, |mut jobs, request| async move { jobs.start(request).await });
         let Some(run) = started.await.filter(|response| response.started).and_then(|response| response.run)
         else {

@@ -229,13 +229,14 @@ fn defaults(name: &str) -> HashMap<&'static str, Value> {
         ),
         (json!(PASSWORD), "password"),
         (json!(3_600), "TTL ttl Registration.ttl_s JobTrigger.period_s"),
-        (json!(1_719_788_400_000_i64), "JobTrigger.unix_ms"),
+        (json!(1_719_788_400_000_i64), "JobTrigger.unix_ms ServeJobRequest.unix_ms"),
+        (json!("@yearly"), "JobSchedule.cron"),
         (json!(1), "incarnation seq acquisition_ids Endpoint.port MultiplexedRequest.id"),
         (json!(true), "isLearner SetInstanceRequest.maintenance"),
         (json!("LOCK_MODE_SHARED"), "ConvertLockRequest.mode"),
         (
             json!({}),
-            "locks registration endpoints heartbeats services policy leader perm create_request request_put trigger",
+            "locks registration endpoints heartbeats services policy leader perm create_request request_put trigger schedule",
         ),
         (Value::Null, "LeaseGrantRequest.ID HealthCheckRequest.service Registration.session"),
     ];

@@ -49,7 +49,8 @@ impl Retire {
     pub async fn run(self) -> Result<(), Failure> {
         const HAS_INSTANCES: &str = "it has instances that are not lost; stop or deregister them first";
         const HAS_LEADER: &str = "it has a leader, a candidate or a lock delay; see `tenure why`";
-        const IS_HELD: &str = "its lock is held, or a runner waits; stop its runners, and wait for the run to end";
+        const IS_HELD: &str =
+            "its lock is held, or a runner waits; stop its runners, and wait for the run to end";
 
         let client = self.endpoints.client()?;
         let name = self.name.clone();

@@ -7,12 +7,14 @@ use tenure_proto::job::RunState;
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::ended::How;
 use tenure_proto::tenure::v1::history_entry::{Kind, State};
+use tenure_proto::tenure::v1::job_gap::Cause;
 use tenure_proto::tenure::v1::{
     ElectionTerm, Ended, Health, HistoryGap, InstanceRecord, ListHistoryResponse,
 };
 
 use super::replay::{Change, INTERNAL, Replay, below, decode, held_name, segments};
 use super::{CheckContext, Invariant, slots};
+use crate::applications::SCHEDULED;
 use crate::system::START_UNIX_TIME;
 
 /// Maximum difference between the simulated time and a member's wall clock.
@@ -98,6 +100,15 @@ impl Outcomes {
     }
 
     fn add_runs(&mut self, change: &Change<'_>) {
+        if let Some(gap) = slots::new_gap(change) {
+            let state = if gap.cause() == Cause::Paused { State::Paused } else { State::Missed };
+            self.add(
+                change,
+                (Kind::Job, SCHEDULED.to_owned(), change.revision, String::new()),
+                &[state],
+                false,
+            );
+        }
         for (key, kv) in below(&change.puts, "once/") {
             let run = slots::run(kv);
             let state = match run.state {
@@ -144,6 +155,9 @@ impl Outcomes {
         for entry in &listed.entries {
             let subject = match entry.kind() {
                 Kind::Service => (Kind::Service, entry.name.clone(), entry.revision, entry.id.clone()),
+                Kind::Job if entry.token == 0 => {
+                    (Kind::Job, entry.name.clone(), entry.revision, String::new())
+                }
                 kind => (kind, entry.name.clone(), entry.token, String::new()),
             };
             match missing.remove(&subject) {

@@ -4,7 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::progress::Situation;
-use crate::applications::{APPLICATIONS, ELECTIONS, JOBS, LastRun, POOL, Role, SERVICES, instance_id};
+use crate::applications::{
+    APPLICATIONS, ELECTIONS, JOBS, LastRun, POOL, Role, SCHEDULED, SERVICES, instance_id,
+};
 
 /// Number of failures from which a subject may be called unstable.
 const REPEATED: usize = 3;
@@ -35,6 +37,8 @@ pub fn check(situation: &Situation<'_>, failures: &BTreeMap<String, usize>) -> R
         "member-unstable" => true,
         // The clocks drift apart by up to 1 % of the time that has passed.
         "clock-skew" => true,
+        // A runner that dies holds the lock for several slots, and all of them may have died.
+        "job-failed" | "job-missed" | "job-overdue" => name == SCHEDULED,
         "service-degraded" => name == POOL && !situation.record.is_pool_clean,
         // Its only live candidate may have just failed.
         "election-vacant" => {
