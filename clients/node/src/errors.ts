@@ -82,6 +82,7 @@ export class ClusterChangedError extends OutcomeUnknownError {
   override name = "ClusterChangedError";
 }
 
+export const INVALID_ARGUMENT = 3;
 const PERMISSION_DENIED = 7;
 export const UNAUTHENTICATED = 16;
 

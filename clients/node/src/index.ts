@@ -21,7 +21,7 @@ export type { CandidateOptions, Election, FinalRankFunction, RankFunction } from
 export type { Held, Term } from "./recipes/held.js";
 export type { OnceResult, Run } from "./recipes/job.js";
 export type { AbortOptions, Keys, KeyValue } from "./recipes/keys.js";
-export type { LockOptions, Locks, OnceOptions } from "./recipes/locks.js";
+export type { LockOptions, Locks, OnceOptions, ServeOptions } from "./recipes/locks.js";
 export type { Leader } from "./recipes/observer.js";
 export type { Health, RegisterOptions, Registration } from "./recipes/registration.js";
 export type { Instance, Resolver } from "./recipes/resolver.js";

@@ -28,6 +28,8 @@ export const ATTEMPT_MS = 3000;
 const RESERVE_MAX_MS = 500;
 /** Calls that create something that the client must renew. */
 const OPENINGS = new Set(["/v1/sessions/open", "/v1/registry/register"]);
+/** The stream of a job's runner, which members of version 0.8.0 lack. */
+export const SERVE_JOB = "/v1/jobs/serve";
 
 interface AttemptOptions {
   /** The request is not sent again if it may have been executed. */
@@ -333,6 +335,10 @@ export class Cluster {
       stops: [...stops, member.left],
       stream: { silenceMs: stream.silenceMs, onLine },
     });
+    // An older member serves all other calls, so the client must not leave it as in an outage.
+    if (reply.status === 404 && path === SERVE_JOB && decode(reply).isPage) {
+      throw new RefusedError("HTTP status 404; schedules need a version after 0.8.0 on all members");
+    }
     if (reply.status !== 200 || reply.body.trim()) this.#accept(timeline, reply);
     throw new Fault("the stream has ended", true);
   }

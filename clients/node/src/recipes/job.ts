@@ -3,7 +3,7 @@
 import { types } from "node:util";
 
 import { now } from "../clock.js";
-import { ATTEMPT_MS } from "../connection/cluster.js";
+import { ATTEMPT_MS, type Cluster } from "../connection/cluster.js";
 import { BusyError, isOutage } from "../errors.js";
 import type { Acquisition, Claim } from "../holder/acquisition.js";
 import type { Holder } from "../holder/holder.js";
@@ -20,13 +20,15 @@ const POLL_MS = 1000;
 /** Time for which recording a result is retried. */
 const RECORD_MS = 30_000;
 
-/** Needs `perMs` or `slot`. */
+/** Needs `perMs`, `cron` or `slot`. */
 export interface Schedule {
   /** The period: a whole number of seconds. */
   perMs?: number;
-  /** The scheduled time, in whole seconds. Default: the start of the current period. */
+  /** The crontab expression of the scheduler that makes this call, in place of `perMs`. */
+  cron?: string;
+  /** The scheduled time, in whole seconds. Default: the latest time of `cron`, or the start of the period. */
   slot?: Date;
-  /** The IANA time zone to which periods are aligned. Default: UTC. */
+  /** The IANA time zone to which periods or `cron` are aligned. Default: UTC. */
   timeZone?: string;
   /** Start the slot again unless it has succeeded. The job must tolerate repetition. */
   retry?: boolean;
@@ -35,7 +37,7 @@ export interface Schedule {
 }
 
 /** @internal */
-export const SCHEDULE_OPTIONS = ["perMs", "slot", "timeZone", "retry", "overdueAfterMs"] as const;
+export const SCHEDULE_OPTIONS = ["perMs", "cron", "slot", "timeZone", "retry", "overdueAfterMs"] as const;
 
 /** The start of a job. */
 export interface Run {
@@ -45,9 +47,13 @@ export interface Run {
   readonly host: string;
   readonly pid: number;
   readonly startedAt: Date;
+  /** The run was requested with `tenure job trigger`. The slot of an extra run is the time of that request. */
+  readonly manual: boolean;
+  /** The crontab expression under which the run was started. */
+  readonly cron: string | undefined;
 }
 
-/** Has this caller's run, or the one that made it skip. */
+/** Has this caller's run, or the one that made it skip. Its slot is time 0 if a paused job has never run. */
 export type OnceResult<T> = { ran: true; run: Run; value: T } | { ran: false; run: Run };
 
 /** The response to Check or Start. */
@@ -56,10 +62,19 @@ interface Decision {
   started?: boolean;
   slot_end?: string;
   warning?: string;
-  run?: { slot?: string; attempt?: string; host?: string; pid?: string; started_unix_ms?: string };
+  run?: {
+    slot?: string;
+    attempt?: string;
+    host?: string;
+    pid?: string;
+    started_unix_ms?: string;
+    manual?: boolean;
+    cron?: string;
+  };
 }
 
-type Work<T> = (lock: Held, run: Run) => T | PromiseLike<T>;
+/** @internal */
+export type Work<T> = (lock: Held, run: Run) => T | PromiseLike<T>;
 
 /** @internal One occasion to run a job. */
 export class Job {
@@ -86,7 +101,8 @@ export class Job {
 
     const slotLeftMs = Number(first?.slot_end) ? Number(first?.slot_end) * 1000 - Date.now() : this.#periodMs;
     const leftMs = waitMs === undefined ? slotLeftMs : began + waitMs - now();
-    const limitMs = leftMs === undefined ? undefined : Math.max(leftMs, WAIT_MIN_MS);
+    // An infinite limit outlasts an outage, unlike an absent one.
+    const limitMs = Math.max(leftMs ?? Infinity, WAIT_MIN_MS);
     const waitEnded = new Latch();
     const done = new Latch();
     void this.#pollUntilDone(done, waitEnded);
@@ -94,7 +110,7 @@ export class Job {
     try {
       return await this.#holder.acquire(this.#claim, limitMs, [...stops, done], (granted) => {
         waitEnded.set();
-        return runUnder(granted, (held) => this.#start(granted, held, work));
+        return runUnder(granted, (held) => startJob(granted, held, this.#request, work));
       });
     } catch (error) {
       if (waitEnded.isSet) throw error;
@@ -121,42 +137,49 @@ export class Job {
     }
   }
 
-  async #start<T>(granted: Acquisition, held: Held, work: Work<T>): Promise<OnceResult<T>> {
-    const request = { ...this.#request, host: IDENTITY.host, pid: IDENTITY.pid };
-    const decision = await callWhileHeld(granted, "/v1/jobs/start", request, Infinity);
-    if (!decision.started) return this.#skip(decision);
-
-    const run = runOf(decision);
-    let failure: string | undefined;
-    // The slot is now used, so the work gets its turn even if the client is closing.
-    if (!granted.remainingMs()) throw granted.loss.reason;
-    try {
-      const value = await work(held, run);
-      const interruption = granted.interruption();
-      granted.hasReturned = true;
-      if (interruption) failure = shorten(describe(interruption));
-      return { ran: true, run, value };
-    } catch (error) {
-      failure = shorten(describe(error));
-      throw error;
-    } finally {
-      await callWhileHeld(
-        granted,
-        "/v1/jobs/finish",
-        { name: held.name, error: failure },
-        now() + RECORD_MS,
-      ).catch((error: unknown) =>
-        this.#holder.cluster.settings.warn(`cannot record the result of ${held.name}`, error),
-      );
-    }
-  }
-
   #skip(decision: Decision): OnceResult<never> {
-    if (decision.warning) {
-      this.#holder.cluster.settings.warn(`skipping ${this.#claim.name}`, new Error(decision.warning));
-    }
-    return { ran: false, run: runOf(decision) };
+    return skip(this.#holder.cluster, this.#claim.name, decision);
   }
+}
+
+/** @internal Records a start for the trigger or offer in `occasion`, runs `work` if it is due, and records the result. */
+export async function startJob<T>(
+  granted: Acquisition,
+  held: Held,
+  occasion: object,
+  work: Work<T>,
+): Promise<OnceResult<T>> {
+  const { cluster } = granted.session;
+  const request = { ...occasion, host: IDENTITY.host, pid: IDENTITY.pid };
+  const decision = await callWhileHeld(granted, "/v1/jobs/start", request, Infinity);
+  if (!decision.started) return skip(cluster, held.name, decision);
+
+  const run = runOf(decision);
+  let failure: string | undefined;
+  // The slot is now used, so the work gets its turn even if the client is closing.
+  if (!granted.remainingMs()) throw granted.loss.reason;
+  try {
+    const value = await work(held, run);
+    const interruption = granted.interruption();
+    granted.hasReturned = true;
+    if (interruption) failure = shorten(describe(interruption));
+    return { ran: true, run, value };
+  } catch (error) {
+    failure = shorten(describe(error));
+    throw error;
+  } finally {
+    await callWhileHeld(
+      granted,
+      "/v1/jobs/finish",
+      { name: held.name, error: failure },
+      now() + RECORD_MS,
+    ).catch((error: unknown) => cluster.settings.warn(`cannot record the result of ${held.name}`, error));
+  }
+}
+
+function skip(cluster: Cluster, name: string, decision: Decision): OnceResult<never> {
+  if (decision.warning) cluster.settings.warn(`skipping ${name}`, new Error(decision.warning));
+  return { ran: false, run: runOf(decision) };
 }
 
 async function callWhileHeld(
@@ -182,8 +205,10 @@ async function callWhileHeld(
   }
 }
 
-function triggerOf({ perMs, slot, timeZone, retry, overdueAfterMs }: Schedule): object {
-  if (perMs === undefined && slot === undefined) throw new TypeError("once needs perMs or slot");
+function triggerOf({ perMs, cron, slot, timeZone, retry, overdueAfterMs }: Schedule): object {
+  if (perMs === undefined && cron === undefined && slot === undefined) {
+    throw new TypeError("once needs perMs, cron or slot");
+  }
   if (slot !== undefined && !types.isDate(slot)) throw new TypeError("slot must be a Date");
   if (slot?.getUTCMilliseconds()) {
     throw new RangeError(
@@ -194,6 +219,7 @@ function triggerOf({ perMs, slot, timeZone, retry, overdueAfterMs }: Schedule): 
   return {
     unix_ms: Date.now(),
     period_s: perMs === undefined ? 0 : exactSeconds("perMs", perMs, 1000),
+    cron: cron === undefined ? undefined : validate.text("cron", cron, 1, Infinity),
     slot: slot && exactSeconds("slot", slot.getTime(), 0),
     time_zone: validate.text("timeZone", timeZone ?? "", 0),
     retry: validate.flag("retry", retry),
@@ -215,5 +241,7 @@ function runOf({ run = {} }: Decision): Run {
     host: run.host ?? "",
     pid: Number(run.pid ?? 0),
     startedAt: new Date(Number(run.started_unix_ms ?? 0)),
+    manual: run.manual ?? false,
+    cron: run.cron || undefined,
   };
 }

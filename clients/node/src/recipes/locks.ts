@@ -4,10 +4,11 @@ import type { Acquisition, Claim, LockClaim } from "../holder/acquisition.js";
 import type { Holder } from "../holder/holder.js";
 import { withIdentity } from "../holder/identity.js";
 import { enterScope } from "../holder/scope.js";
-import { stopsOf } from "../latch.js";
+import { stopsOf, throwIfStopped } from "../latch.js";
 import * as validate from "../validate.js";
 import { Held, runUnder } from "./held.js";
 import { Job, type OnceResult, type Run, type Schedule, SCHEDULE_OPTIONS } from "./job.js";
+import { CRON_OPTIONS, type CronSchedule, Runner } from "./runner.js";
 
 interface CommonOptions {
   /** Ends the wait with the signal's reason. As in Web Locks, it has no effect after the grant. */
@@ -38,10 +39,16 @@ export interface LockOptions extends CommonOptions {
 
 export interface OnceOptions extends CommonOptions, Schedule {}
 
+export interface ServeOptions extends Omit<CommonOptions, "signal" | "waitMs">, CronSchedule {
+  /** Ends the call. A run in progress continues undisturbed, and is awaited. */
+  signal?: AbortSignal;
+}
+
 type Waiting = LockOptions & { ifAvailable?: false };
 type Work<Lock, T> = (lock: Lock) => T | PromiseLike<T>;
 
-const COMMON_OPTIONS = ["signal", "waitMs", "lockDelayMs", "holdAtMostMs", "labels"] as const;
+const GRANT_OPTIONS = ["lockDelayMs", "holdAtMostMs", "labels"] as const;
+const COMMON_OPTIONS = ["signal", "waitMs", ...GRANT_OPTIONS] as const;
 const PERMITS_MAX = 1_000_000;
 
 /** Locks and semaphores, in the style of the Web Locks API. They are fair, and not reentrant. */
@@ -84,8 +91,25 @@ export class Locks {
   }
 
   /**
-   * Runs `work` like `request`, unless a process has already started it in this period, and records its
-   * result. The wait for the lock ends with the period by default, and lasts at least 3 s.
+   * Declares a job's schedule, and runs `work` like `once` for each slot that this call gets. Any number of
+   * processes may serve a job. Outages, errors of `work` and a lost lock are only logged.
+   *
+   * Resolves at the signal or the client's end, once a run in progress has settled. Rejects with
+   * `RefusedError` for an invalid schedule, and for a refused login or permission.
+   */
+  async serve(name: string, options: ServeOptions, work: (lock: Held, run: Run) => unknown): Promise<void> {
+    validate.options(options, [...CRON_OPTIONS, "signal", ...GRANT_OPTIONS]);
+    validate.callback("the callback", work);
+    throwIfStopped([this.#holder.cluster.closing]);
+
+    const runner = new Runner(this.#holder, claimOf(name, options), options, stopsOf(options.signal));
+    await keepAlive(runner.run(work));
+  }
+
+  /**
+   * Runs `work` like `request`, unless a process has already started it in this slot, and records its
+   * result. The wait for the lock outlasts outages, and lasts at least 3 s. By default it ends with the
+   * slot, or never for a bare `slot`.
    */
   async once<T>(
     name: string,
