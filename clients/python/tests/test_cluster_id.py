@@ -240,6 +240,20 @@ def test_a_login_is_not_sent_to_the_new_cluster(first, requests):
         assert next(path for path, pinned in requests if pinned not in (0, old)) == "/v3/auth/authenticate"
 
 
+def test_a_runner_declares_its_schedule_again_after_a_restore(first):
+    back_up(first)
+    slots = []
+    with Client(first.endpoint, ttl=LONG_TTL, timeout=PATIENCE) as db:
+        lock = db.lock("job")
+        serving = background(lambda: lock.serve(lambda _, run: slots.append(run.slot), cron="* * * * * *"))
+        eventually(lambda: slots)
+
+        restore(first)
+        restored = time.time()
+        eventually(lambda: slots[-1] > restored)
+    serving.result(PATIENCE)
+
+
 def test_a_registration_replaces_its_restored_predecessor(first):
     with Client(first.endpoint, timeout=PATIENCE) as db:
         with db.register("web", id="me", port=1, ttl=10):

@@ -16,8 +16,9 @@ from ._latch import schedule
 from ._loop import call, call_and_wait, can_run, end_daemon_at_exit, run
 from ._recipes.election import Retry
 from ._recipes.held import Block, Holding, enclosing, find_block, innermost
-from ._recipes.once import OnceResult, Run, check_function, check_result, trigger_of
+from ._recipes.once import Job, OnceResult, Run, check_function, check_result, trigger_of
 from ._recipes.options import CandidateOptions
+from ._recipes.runner import schedule_of
 from ._statement import Entry, WatchedExit, end_soon, entry_for, unwatch
 from .errors import Busy, Lost
 
@@ -214,11 +215,32 @@ class Lock(_Holding[Locked]):
         """Wait for the lock. Raise `Busy` if it is not granted in time."""
         return self._acquire()
 
+    def serve(
+        self,
+        function: Callable[[Locked, Run], object],
+        *,
+        cron: str,
+        time_zone: str | None = None,
+        start_within: Duration | None = None,
+        retries: int = 0,
+    ) -> None:
+        """Declare a job's schedule, and run `function(held, run)` like `once` for each offered slot.
+
+        Blocks until the client is closed or shut down, so each job needs a thread. `tenure.aio.Lock.serve`
+        describes the arguments and the errors.
+        """
+        check_function(function, may_be_async=False)
+        with self._lock._runner(schedule_of(cron, time_zone, start_within, retries)) as runner:
+            while job := run(runner.next()):
+                with runner.outlasting(job):
+                    self._run_job(job, function)
+
     def once[Value](
         self,
         function: Callable[[Locked, Run], Value],
         *,
         per: Duration | None = None,
+        cron: str | None = None,
         slot: float | datetime | None = None,
         retry: bool = False,
         time_zone: str | None = None,
@@ -230,10 +252,12 @@ class Lock(_Holding[Locked]):
         cannot be interrupted if the lock is lost, so it must check the grant.
         """
         check_function(function, may_be_async=False)
-        job = self._lock._job(trigger_of(per, slot, retry, time_zone, overdue_after))
+        job = self._lock._job(trigger_of(per, cron, slot, retry, time_zone, overdue_after))
         if run(job.is_skipped_early(threading.current_thread(), enclosing())):
             return OnceResult(False, job.run)
+        return self._run_job(job, function)
 
+    def _run_job[Value](self, job: Job, function: Callable[[Locked, Run], Value]) -> OnceResult[Value]:
         is_complete = False
         try:
             with Lock(self._lock._for_job(job)) as held:
@@ -259,7 +283,7 @@ class Lock(_Holding[Locked]):
         return OnceResult(is_complete, job.run, value if is_complete else None)
 
     def last_run(self) -> Run | None:
-        """Return the latest run that `once` has recorded, or `None`."""
+        """Return the latest run that `serve` or `once` has recorded, or `None`."""
         return run(self._lock.last_run())
 
     def inspect(self) -> aio.LockInfo:

@@ -67,6 +67,11 @@ def wall() -> float:
     return time.time() + _skipped
 
 
+def wall_ms() -> int:
+    """Return `wall` in whole milliseconds."""
+    return int(wall() * 1000)
+
+
 def skip(seconds: float) -> None:
     """Let time pass for this process; for `tenure.testing`."""
     global _skipped

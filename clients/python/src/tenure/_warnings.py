@@ -18,7 +18,7 @@ def warn(text: str) -> None:
     def write() -> None:
         # A daemon thread that holds the lock of `sys.stderr` would abort the interpreter's exit.
         with contextlib.suppress(OSError):
-            os.write(2, f"tenure: {text}\n".encode())
+            os.write(2, f"tenure: {text}\n".encode(errors="replace"))
 
     if all(isinstance(handler, logging.NullHandler) for handler in log.handlers + logging.root.handlers):
         # A full pipe must not block renewals.

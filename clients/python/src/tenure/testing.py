@@ -12,7 +12,7 @@
 
 It has keys, leases, locks, jobs, elections and the registry in the simplest form that behaves the same:
 one member, nothing on disk, no time zones, and no time but what `advance` lets pass. After `break_lock` or
-`depose`, the holder's next `check` fails.
+`depose`, the holder's next `check` fails. It evaluates no schedule: a served job runs after `trigger`.
 """
 
 import asyncio
@@ -74,6 +74,11 @@ class FakeServer(Jobs, Registry):
         """Ask the holders of a lock to release it."""
         for place in self._locks[name].holders:
             place.release_requested = {"reason": reason}
+        call(self._notify)
+
+    def trigger(self, name: str) -> None:
+        """Request a manual run of a job, which starts once a call of `serve` waits and the lock is free."""
+        call(lambda: self._manual_runs.update([name]))
         call(self._notify)
 
     def _revoke(self, queue: _Queue, cause: str, reason: str) -> None:

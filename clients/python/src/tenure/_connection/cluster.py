@@ -41,6 +41,8 @@ _RELEASES = {
 }
 #: Calls that create something that the client must renew, if necessary at another member.
 _OPENINGS = {"/v1/registry/register", "/v1/sessions/open", "/v3/lease/grant"}
+#: The stream of a job's runner, which members of version 0.8.0 lack.
+SERVE_JOB = "/v1/jobs/serve"
 #: Seconds of silence after which a stream with a heartbeat every 10 s is reopened.
 _SILENCE_MAX = 13.0
 #: Ask the member to end a stream when it has no Raft leader, and to send heartbeats on a watch.
@@ -347,7 +349,13 @@ class Cluster:
         )
         self.silence.on_response(member)
         if status != 200:
-            self._decode(timeline, status, connection.headers, await connection.read_all())
+            try:
+                self._decode(timeline, status, connection.headers, await connection.read_all())
+            except PageRefusal as page:
+                # An older member serves all other calls, so the client must not leave it as in an outage.
+                if (status, path) == (404, SERVE_JOB):
+                    raise Refused(f"{page}; schedules need a version after 0.8.0 on all members") from None
+                raise
         return connection
 
     async def _send(self, call: _Call) -> _Answer:

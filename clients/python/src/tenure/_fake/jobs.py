@@ -1,4 +1,7 @@
-"""Scheduled jobs of the fake server: periods in UTC, and named slots."""
+"""Scheduled jobs of the fake server: periods in UTC, named slots, and manual runs."""
+
+from collections import Counter
+from collections.abc import AsyncGenerator
 
 from .. import _clock
 from .._connection.responses import Message
@@ -12,6 +15,19 @@ class Jobs(Grants):
     def __init__(self) -> None:
         super().__init__()
         self._runs: dict[str, Message] = {}
+        #: The number of manual runs that each job still has to start.
+        self._manual_runs: Counter[str] = Counter()
+
+    async def _v1_jobs_serve(self, request: Message) -> AsyncGenerator[Message]:
+        return self._offers(request["name"], request["schedule"]["cron"])
+
+    async def _offers(self, name: str, cron: str) -> AsyncGenerator[Message]:
+        while True:
+            changed = self._changed
+            if self._manual_runs[name] and not (name in self._locks and self._locks[name].holders):
+                # Runners return an offer unchanged, so it can carry the expression to the start.
+                yield {"offer": {"cron": cron}}
+            await changed.wait()
 
     async def _v1_jobs_inspect(self, request: Message) -> Message:
         run = self._runs.get(request["name"])
@@ -23,6 +39,8 @@ class Jobs(Grants):
         trigger = request["trigger"]
         if trigger["time_zone"] not in ("", "UTC"):
             raise Refusal(12, f"the fake server lacks the time zone {trigger['time_zone']}; use TestServer")
+        if "cron" in trigger:
+            raise Refusal(12, "the fake server cannot evaluate crontab expressions; use TestServer")
 
         period = trigger["period_s"]
         slot = trigger["slot"] if "slot" in trigger else trigger["unix_ms"] // 1000 // period * period
@@ -39,20 +57,30 @@ class Jobs(Grants):
 
     async def _v1_jobs_start(self, request: Message) -> Message:
         self._require_holder(request)
-        check = await self._v1_jobs_check(request)
+        name = request["name"]
+        if "offer" not in request:
+            check = await self._v1_jobs_check(request)
+            kind = {"period_s": request["trigger"]["period_s"]}
+        else:
+            outcome = "DUE" if self._manual_runs[name] else "DONE"
+            self._manual_runs -= Counter([name])
+            check = {**await self._v1_jobs_inspect(request), "outcome": outcome, "slot": int(_clock.wall())}
+            kind = {"manual": True, "cron": request["offer"]["cron"]}
         last = check.get("run", {})
 
         if check["outcome"] == "DUE":
-            self._runs[request["name"]] = {
+            self._runs[name] = {
                 **{field: request[field] for field in ("host", "pid", "token")},
                 "state": "RUNNING",
                 "slot": check["slot"],
-                "period_s": request["trigger"]["period_s"],
-                "attempt": last["attempt"] + 1 if last.get("slot") == check["slot"] else 1,
+                **kind,
+                "attempt": last["attempt"] + 1
+                if last.get("slot") == check["slot"] and "trigger" in request
+                else 1,
                 "started_unix_ms": int(_clock.wall() * 1000),
                 "last_success_unix_ms": last.get("last_success_unix_ms"),
             }
-        run = self._runs[request["name"]]
+        run = self._runs[name]
         return {"started": run["token"] == request["token"], "run": run}
 
     async def _v1_jobs_finish(self, request: Message) -> Message:

@@ -23,6 +23,7 @@ from ..errors import Busy, Deadlock, Error, Lost, OutcomeUnknown, Unavailable
 from .held import Held, Holding, enclosing
 from .lock_info import LockInfo, busy, inspect_request, lock_info
 from .once import Job, OnceResult, Run, check_function, check_result, last_run, trigger_of
+from .runner import Runner, schedule_of
 
 #: Seconds that a first request waits at the server, whose response is faster than a report.
 _FIRST_WAIT = 1.0
@@ -89,7 +90,7 @@ class Lock(Holding[Locked]):
         ]
         self._scopes = scopes
         self._wait = wait
-        #: Set in the copy that a call of `once` acquires.
+        #: Set in the copy that a job acquires.
         self._waiting_job: Job | None = None
         self._delay = None if delay is None else _clock.whole_seconds("delay", delay)
         self._labels = dict(labels or {})
@@ -104,11 +105,49 @@ class Lock(Holding[Locked]):
         task = asyncio.current_task()
         return await self._acquire(enclosing(task), task)
 
+    async def serve(
+        self,
+        function: Callable[[Locked, Run], Awaitable[object]],
+        *,
+        cron: str,
+        time_zone: str | None = None,
+        start_within: Duration | None = None,
+        retries: int = 0,
+    ) -> None:
+        """Declare a job's schedule, and run `function(held, run)` like `once` for each offered slot.
+
+        Any number of processes may serve a job. The call logs and outlasts outages, exceptions of the
+        function and a lost lock. It raises `Refused` for an invalid schedule, and for a refused login or
+        permission. It returns when the client is closed or shut down, after a run in progress has ended.
+        The lock's `wait` does not apply.
+
+        Args:
+            function: The job, as in `once`.
+            cron: The five fields of a crontab, optionally after one for seconds, or a name such as `@daily`.
+            time_zone: An IANA name, such as `Europe/London`, in which to read `cron` instead of UTC.
+            start_within: The time after which a slot that has not started is missed. By default, it stays
+                due until the next slot.
+            retries: How often a failed or interrupted slot is started again, by any runner, until the next
+                slot. The job must tolerate that.
+        """
+        check_function(function, may_be_async=True)
+        with self._runner(schedule_of(cron, time_zone, start_within, retries)) as runner:
+            while job := await runner.next():
+                with runner.outlasting(job):
+                    try:
+                        await self._run_job(job, function)
+                    except asyncio.CancelledError as error:
+                        # The function may have awaited a cancelled task, which must not end the runner.
+                        if (task := asyncio.current_task()) and not task.cancelling():
+                            raise RuntimeError("the function was cancelled") from error
+                        raise
+
     async def once[Value](
         self,
         function: Callable[[Locked, Run], Awaitable[Value]],
         *,
         per: Duration | None = None,
+        cron: str | None = None,
         slot: float | datetime | None = None,
         retry: bool = False,
         time_zone: str | None = None,
@@ -120,26 +159,33 @@ class Lock(Holding[Locked]):
         one. The result is recorded afterwards, also after an exception or a cancellation. A failure to
         record it is only logged.
 
-        The wait for the lock ends as soon as the slot is done, and otherwise with the period or the lock's
-        `wait`, but not before 3 s. It then raises `Busy`, unless another caller is running the slot.
+        The wait for the lock ends as soon as the slot is done, and otherwise with the slot or the lock's
+        `wait`, but not before 3 s. It then raises `Busy`, unless another caller is running the slot. A bare
+        `slot` has no end. The wait outlasts outages.
 
         Args:
             function: The job. After a loss or a request to stop, it is cancelled, and has failed however
                 it returns.
             per: The period in whole seconds. Periods are counted from 1970, so days start at 00:00 UTC.
+            cron: The crontab expression of the scheduler that makes this call, in place of `per`. The call
+                belongs to the latest scheduled time.
             slot: The scheduled time of this run, in Unix seconds or with a time zone. The default is
                 this machine's wall clock, rounded down to the period. A call that is a moment early
                 (at most 2.5 s) belongs to the coming period.
             retry: Start the slot again if it failed or was interrupted. The job must tolerate that.
-            time_zone: An IANA name, such as `Europe/London`, to align periods to instead of UTC.
+            time_zone: An IANA name, such as `Europe/London`, to align periods or `cron` to instead of UTC.
             overdue_after: The time after a start from which the job is reported as overdue, or 0 for
                 never. By default, a whole period must pass without a run.
         """
         check_function(function, may_be_async=True)
-        job = self._job(trigger_of(per, slot, retry, time_zone, overdue_after))
+        job = self._job(trigger_of(per, cron, slot, retry, time_zone, overdue_after))
         if await job.is_skipped_early(asyncio.current_task(), enclosing()):
             return OnceResult(False, job.run)
+        return await self._run_job(job, function)
 
+    async def _run_job[Value](
+        self, job: Job, function: Callable[[Locked, Run], Awaitable[Value]]
+    ) -> OnceResult[Value]:
         is_complete = False
         try:
             async with self._for_job(job) as held:
@@ -167,7 +213,7 @@ class Lock(Holding[Locked]):
         return OnceResult(is_complete, job.run, value if is_complete else None)
 
     async def last_run(self) -> Run | None:
-        """Return the latest run that `once` has recorded, or `None`."""
+        """Return the latest run that `serve` or `once` has recorded, or `None`."""
         return await last_run(self._scopes, self._only_name())
 
     async def inspect(self) -> LockInfo:
@@ -191,11 +237,17 @@ class Lock(Holding[Locked]):
             raise ValueError(f"this call needs exactly one lock name, got {self.names}")
         return self.names[0]
 
-    def _job(self, trigger: Message) -> Job:
+    def _job_name(self) -> str:
         name = self._only_name()
         if self._specs[0]["mode"] != "LOCK_MODE_EXCLUSIVE":
-            raise ValueError(f"once needs an exclusive lock, but {name} is shared or has permits")
-        return Job(self._scopes, name, trigger, self._wait)
+            raise ValueError(f"a job needs an exclusive lock, but {name} is shared or has permits")
+        return name
+
+    def _job(self, trigger: Message) -> Job:
+        return Job(self._scopes, self._job_name(), {"trigger": trigger}, self._wait)
+
+    def _runner(self, schedule: Message) -> Runner:
+        return Runner(self._scopes, self._job_name(), schedule)
 
     def _for_job(self, job: Job) -> Lock:
         """Return a copy that waits only while the job's slot is due."""
@@ -210,7 +262,8 @@ class Lock(Holding[Locked]):
             return _LockAcquisition(self, session, around)
 
         with self._scopes.shutdown.refusal_for(caller, enclosing()) as refusal:
-            return Locked(await acquire(self._scopes.open(), create, self._ttl, self._wait, refusal))
+            scope = (self._waiting_job and self._waiting_job.scope) or self._scopes.open()
+            return Locked(await acquire(scope, create, self._ttl, self._wait, refusal))
 
 
 class _LockAcquisition(Acquisition):

@@ -21,7 +21,7 @@ from .._connection.backoff import Backoff, despite_outage
 from .._connection.options import ATTEMPT_TIMEOUT
 from .._connection.responses import Message
 from .._holder.acquisition import Acquisition, with_overrun
-from .._holder.scope import Scopes
+from .._holder.scope import Scope, Scopes
 from .._holder.shutdown import SHUT_DOWN
 from .._latch import Interrupted, Latch, unless
 from ..errors import (
@@ -58,7 +58,7 @@ class Run:
 
     #: The scheduled time that identifies the run, in Unix seconds.
     slot: int
-    #: 0 if the run had an explicit slot and no period.
+    #: 0 if the run had no period.
     period_s: int = 0
     host: str = ""
     pid: int = 0
@@ -84,6 +84,10 @@ class Run:
     last_success_unix_ms: int | None = None
     #: The previous run failed or was interrupted.
     follows_failure: bool = False
+    #: The run was requested with `tenure job trigger`. The slot of an extra run is the time of that request.
+    manual: bool = False
+    #: The crontab expression under which the run was started.
+    cron: str | None = None
 
 
 @dataclass(frozen=True)
@@ -92,32 +96,39 @@ class OnceResult(Generic[_Value]):  # noqa: UP046 (griffe takes the new syntax f
 
     #: This call ran the function. Otherwise it was skipped.
     ran: bool
-    #: This call's run, or the recorded one that caused the skip.
+    #: This call's run, or the recorded one that caused the skip. Its slot is 0 if a paused job has never run.
     run: Run
     #: What the function returned; `None` after a skip.
     value: _Value | None = None
 
 
 class Job:
-    """One call of `Lock.once`."""
+    """One occasion to run a job: the `trigger` of a call of `Lock.once`, or an `offer` to a runner."""
 
-    def __init__(self, scopes: Scopes, name: str, trigger: Message, wait: float | None) -> None:
+    def __init__(
+        self, scopes: Scopes, name: str, occasion: Message, wait: float | None, scope: Scope | None = None
+    ) -> None:
+        #: The only scope for the lock's request, if any. A runner must not reopen a closed client.
+        self.scope = scope
         self._scopes = scopes
         self._name = name
-        self._request = {"name": name, "trigger": trigger}
+        self._request = {"name": name, **occasion}
+        self._is_offer = "offer" in occasion
         self._has_own_limit = wait is not None
         # The period stands in for the end of the slot until the server has named that.
-        limit = (trigger["period_s"] or None) if wait is None else wait
-        self._give_up = None if limit is None else _clock.now() + max(limit, _WAIT_MIN)
+        limit = (occasion["trigger"]["period_s"] or math.inf) if wait is None else wait
+        self._give_up = _clock.now() + max(limit, _WAIT_MIN)
         self._may_have_started = False
         #: The latest run, this call's or another's. Valid after a skip or `start`.
         self.run = Run(0)
         #: The slot is not due any more.
         self.is_skipped = False
+        #: The server has confirmed the start of this call's run.
+        self.has_started = False
 
-    def wait_limit(self) -> float | None:
+    def wait_limit(self) -> float:
         """Return the seconds that are left to wait for the lock."""
-        return None if self._give_up is None else max(round(self._give_up - _clock.now(), 1), _WAIT_MIN)
+        return 0 if self._is_offer else max(round(self._give_up - _clock.now(), 1), _WAIT_MIN)
 
     async def is_skipped_early(self, caller: object, around: Iterable[Acquisition]) -> bool:
         """Return whether the slot is known to be done, so that the caller need not request the lock.
@@ -142,7 +153,7 @@ class Job:
                 check = await self._scopes.call("/v1/jobs/check", self._request)
                 break
             except (Unavailable, OutcomeUnknown) as error:
-                if self._give_up is None or isinstance(error, (Untrusted, ClusterChanged)):
+                if isinstance(error, (Untrusted, ClusterChanged)):
                     break
                 if _clock.now() >= self._give_up:
                     raise
@@ -153,12 +164,10 @@ class Job:
             raise Closed
         return check
 
-    async def _within[Value](
-        self, wait: float | None, read: Coroutine[Any, Any, Value], *refusals: Latch
-    ) -> Value:
+    async def _within[Value](self, wait: float, read: Coroutine[Any, Any, Value], *refusals: Latch) -> Value:
         """Cut off a read soon after the wait limit, like the request for the lock."""
         try:
-            return await unless(read, *refusals, timeout=math.inf if wait is None else with_overrun(wait))
+            return await unless(read, *refusals, timeout=with_overrun(wait))
         except Interrupted:
             if any(refusal.reason for refusal in refusals):
                 raise Closed(SHUT_DOWN) from None
@@ -167,6 +176,9 @@ class Job:
 
     async def wait[Value](self, waiter: Acquisition, request: Coroutine[Any, Any, Value]) -> Value:
         """Await the request for the lock. Set `is_skipped` and raise `Busy` as soon as the slot is done."""
+        if self._is_offer:
+            return await request
+
         done = Latch()
         poll = waiter.cluster.spawn(self._poll(waiter, done))
         try:
@@ -186,6 +198,8 @@ class Job:
     async def start(self, grant: Acquisition) -> bool:
         """Record the start of the slot. Return `False` if the slot is done."""
         request = {**self._request, "token": grant.token, "host": socket.gethostname(), "pid": os.getpid()}
+        if self._is_offer:
+            request["unix_ms"] = _clock.wall_ms()
         self._may_have_started = True
         try:
             with _explaining_denial(self._name):
@@ -196,9 +210,10 @@ class Job:
 
         if response.get("started"):
             self.run = _run_of(response["run"])
+            self.has_started = True
         else:
             self._skip(response)
-        return not self.is_skipped
+        return self.has_started
 
     async def finish(self, grant: Acquisition, error: BaseException | None) -> None:
         """Record the result if the start was recorded, and log a failure to do so.
@@ -218,7 +233,8 @@ class Job:
     def _skip(self, response: Message) -> None:
         if warning := response.get("warning"):
             log.warning("%s", warning)
-        self.run = _run_of(response["run"])
+        if "run" in response:
+            self.run = _run_of(response["run"])
         self.is_skipped = True
 
     async def _poll(self, waiter: Acquisition, done: Latch) -> Message:
@@ -263,24 +279,27 @@ async def last_run(scopes: Scopes, name: str) -> Run | None:
 
 def trigger_of(
     per: _clock.Duration | None,
+    cron: str | None,
     slot: float | datetime | None,
     retry: bool,
     time_zone: str | None,
     overdue_after: _clock.Duration | None,
 ) -> Message:
     """Validate the arguments of `Lock.once`, and return them with the current time."""
-    if per is None and slot is None:
-        raise ValueError("once needs a period (per), a slot, or both")
+    if per is None and cron is None and slot is None:
+        raise ValueError("once needs a period (per), a crontab expression (cron) or a slot")
     period = 0 if per is None else _clock.to_seconds(per)
     if per is not None and not (1 <= period <= _SECONDS_MAX and period == int(period)):
         raise ValueError(f"per must be a whole number of seconds, at least 1, got {period!r}")
 
     trigger = {
-        "unix_ms": int(_clock.wall() * 1000),
+        "unix_ms": _clock.wall_ms(),
         "period_s": int(period),
         "time_zone": time_zone or "",
         "retry": bool(retry),
     }
+    if cron is not None:
+        trigger["cron"] = cron
     if slot is not None:
         trigger["slot"] = _unix_seconds(slot)
     if overdue_after is not None:
@@ -291,11 +310,13 @@ def trigger_of(
 def check_function(function: Callable[..., object], *, may_be_async: bool) -> None:
     """Raise `TypeError` for a function that would use up the slot without doing its work."""
     if not callable(function):
-        raise TypeError(f"once needs a function, got {type(function).__name__}")
+        raise TypeError(f"a job needs a function, got {type(function).__name__}")
 
     for body in (function, type(function).__call__):
         if inspect.isgeneratorfunction(body) or inspect.isasyncgenfunction(body):
-            raise TypeError(f"cannot run the generator {function!r} once; pass a function that loops over it")
+            raise TypeError(
+                f"cannot run the generator {function!r} as a job; pass a function that loops over it"
+            )
         if inspect.iscoroutinefunction(body) and not may_be_async:
             raise TypeError(f"the blocking client cannot run the coroutine {function!r}; use tenure.aio")
 
@@ -394,4 +415,6 @@ def _run_of(run: Message) -> Run:
         overdue_after_s=optional("overdue_after_s"),
         last_success_unix_ms=optional("last_success_unix_ms"),
         follows_failure=run.get("follows_failure", False),
+        manual=run.get("manual", False),
+        cron=run.get("cron") or None,
     )
