@@ -15,11 +15,11 @@ import (
 )
 
 // Shutdown ends the client after a grace period, which lasts until ctx ends or all running work has lost its
-// grants. Running work is a function under Do or DoOnce, or a lock from Acquire that has not been released.
+// grants. Running work is a function under Do, DoOnce or Serve, or an unreleased lock from Acquire.
 // Defer Close instead of Shutdown, whose grace period would delay a panic.
 //
-// At once, waiters and candidates leave, leaders are asked to stop, and instances are drained. New requests
-// for a grant, session, lease or registration fail with ErrClosed, and so does Undrain.
+// At once, waiters, runners and candidates leave, leaders are asked to stop, and instances are drained. New
+// requests for a grant, session, lease or registration fail with ErrClosed, and so does Undrain.
 //
 // Running work is not disturbed during the grace period. A function may still take further locks, on its
 // own goroutine or with a cancellable context that is derived from its own. After that period, the work is

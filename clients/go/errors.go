@@ -204,6 +204,11 @@ func refusedFor(err error, reason string) bool {
 	return ok && refused.Reason == reason
 }
 
+func refusedAs(err error, code codes.Code) bool {
+	refused, ok := errors.AsType[*RefusedError](err)
+	return ok && refused.Code == code
+}
+
 // because appends a reason, if there is one.
 func because(text, reason string) string {
 	if reason == "" {

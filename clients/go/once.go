@@ -29,7 +29,7 @@ const (
 	runErrorMax = 256
 )
 
-// Once selects the slot for DoOnce. It needs Per, Slot or both.
+// Once selects the slot for DoOnce. It needs Per, Cron or Slot.
 type Once struct {
 	// Per is the period, in whole seconds. Periods are counted from 1970, so days start at 00:00 UTC.
 	Per time.Duration
@@ -39,26 +39,33 @@ type Once struct {
 	Slot time.Time
 	// Retry starts the slot again if it failed or was interrupted. The job must tolerate repetition.
 	Retry bool
-	// TimeZone is an IANA name, such as "Europe/London", to align periods to instead of UTC.
+	// TimeZone is an IANA name, such as "Europe/London", in which Per and Cron are read instead of UTC.
 	TimeZone string
 	// OverdueAfter is the time after a start from which the job is reported as overdue; negative for never.
 	// By default, a whole period must pass without a run, which does not suit a schedule with gaps.
 	OverdueAfter time.Duration
+	// Cron is the crontab expression of the scheduler that makes the call, in place of Per. The default slot
+	// is then the expression's latest time, so a late call never takes the next one.
+	Cron string
 }
 
 // DoOnce is like Do, but skips work if this slot or a later one has been started, by any process. It
-// returns the latest run, and whether this call ran it. A skip is not an error. The lock must be a single
-// exclusive one.
+// returns the latest run, and whether this call ran it. A skip is not an error; its run is zero if the job
+// is paused and has never run. The lock must be a single exclusive one.
 //
-// The wait for the lock ends as soon as the slot is done, and otherwise with the period or the option
+// The wait for the lock ends as soon as the slot is done, and otherwise with the slot or the option
 // Wait, but not before 3 s. The call then fails with ErrBusy, unless another caller is running the slot.
+// Without Wait, the call outlasts an outage at its start: for up to Per, or else without a limit.
 //
 // The start is recorded in the key "once/" + name before work is called, so a crash can lose a run, but
 // never repeats one. The result is recorded afterwards, also after a panic or a cancellation. A failure
 // to record it is only logged. Work whose context has ended may have returned early, so it has failed even
 // if it returns nil.
 func (l *Lock) DoOnce(ctx context.Context, once Once, work func(context.Context, *Locked, Run) error) (run Run, ran bool, err error) {
-	job, err := newOnceJob(l, once, work)
+	job, err := newOnceJob(l, work)
+	if err == nil {
+		job.trigger, err = once.trigger()
+	}
 	if err != nil {
 		return Run{}, false, err
 	}
@@ -71,7 +78,7 @@ func (l *Lock) DoOnce(ctx context.Context, once Once, work func(context.Context,
 		return job.skip(skipped), false, nil
 	}
 
-	err = held.keepDuring(ctx, func(ctx context.Context) error { return job.runUnder(ctx, held) })
+	err = job.runAndRelease(ctx, held)
 	return job.run, job.ran, err
 }
 
@@ -95,12 +102,12 @@ func wallClock() time.Time { return time.Now().Add(skip.Total()) }
 
 // trigger returns the settings as an occasion to run the job now.
 func (o Once) trigger() (*wire.JobTrigger, error) {
-	if o.Per < 0 || o.Per%time.Second != 0 || o.Per == 0 && o.Slot.IsZero() {
+	if o.Per < 0 || o.Per%time.Second != 0 || o.Per == 0 && o.Slot.IsZero() && o.Cron == "" {
 		return nil, fmt.Errorf("the period must be a whole number of seconds, at least 1, got %v", o.Per)
 	}
 
 	trigger := &wire.JobTrigger{
-		UnixMs: wallClock().UnixMilli(), PeriodS: int64(o.Per / time.Second), TimeZone: o.TimeZone, Retry: o.Retry,
+		UnixMs: wallClock().UnixMilli(), PeriodS: int64(o.Per / time.Second), Cron: o.Cron, TimeZone: o.TimeZone, Retry: o.Retry,
 	}
 	if !o.Slot.IsZero() {
 		trigger.Slot = new(o.Slot.Unix())
@@ -111,11 +118,12 @@ func (o Once) trigger() (*wire.JobTrigger, error) {
 	return trigger, nil
 }
 
-// onceJob is one call of DoOnce.
+// onceJob is one call of DoOnce, which has a trigger, or one offer to a runner.
 type onceJob struct {
 	lock    *Lock
 	name    string
 	trigger *wire.JobTrigger
+	offer   *wire.JobOffer
 	work    func(context.Context, *Locked, Run) error
 
 	// run is the latest run, this call's or another's; ran tells that work was called.
@@ -123,20 +131,18 @@ type onceJob struct {
 	ran bool
 }
 
-func newOnceJob(lock *Lock, once Once, work func(context.Context, *Locked, Run) error) (*onceJob, error) {
+func newOnceJob(lock *Lock, work func(context.Context, *Locked, Run) error) (*onceJob, error) {
 	name, err := lock.single()
 	if err != nil {
 		return nil, err
 	}
 	if mode := lock.specs[0].GetMode(); mode != wire.LockMode_LOCK_MODE_EXCLUSIVE {
-		return nil, fmt.Errorf("running %s once per period needs an exclusive lock; remove Shared and Permits", name)
+		return nil, fmt.Errorf("the job %s needs an exclusive lock; remove Shared and Permits", name)
 	}
 	if work == nil {
 		return nil, fmt.Errorf("the function for %s is nil", name)
 	}
-
-	trigger, err := once.trigger()
-	return &onceJob{lock: lock, name: name, trigger: trigger, work: work}, err
+	return &onceJob{lock: lock, name: name, work: work}, nil
 }
 
 // decision is a response of Check or Start that rules the slot out.
@@ -147,10 +153,18 @@ type decision interface {
 
 // skip logs the server's warning, and returns the run because of which the slot is skipped.
 func (j *onceJob) skip(response decision) Run {
+	j.logWarning(response)
+	return runOf(response.GetRun())
+}
+
+func (j *onceJob) logWarning(response interface{ GetWarning() string }) {
 	if warning := response.GetWarning(); warning != "" {
 		j.lock.client.log(slog.LevelWarn, warning, "name", j.name)
 	}
-	return runOf(response.GetRun())
+}
+
+func (j *onceJob) runAndRelease(ctx context.Context, held *Locked) error {
+	return held.keepDuring(ctx, func(ctx context.Context) error { return j.runUnder(ctx, held) })
 }
 
 // runUnder records the start, calls work and records its result, unless the slot is done.
@@ -218,6 +232,9 @@ func (j *onceJob) start(ctx context.Context, held *Locked) (*wire.StartJobRespon
 	in := &wire.StartJobRequest{
 		Name: j.name, Trigger: j.trigger, Token: held.Token(), Host: processLabels()["host"], Pid: int64(os.Getpid()),
 	}
+	if j.offer != nil {
+		in.Offer, in.UnixMs = j.offer, wallClock().UnixMilli()
+	}
 	out := &wire.StartJobResponse{}
 	return out, j.record(ctx, held, call{method: "/tenure.v1.Jobs/Start", in: in, out: out})
 }
@@ -258,7 +275,7 @@ func (j *onceJob) record(ctx context.Context, held *Locked, request call) error 
 
 // withJobAdvice names the permissions that a refused call needs, as the server's message does not.
 func withJobAdvice(err error, name string) error {
-	if refused, ok := errors.AsType[*RefusedError](err); ok && refused.Code == codes.PermissionDenied {
+	if refusedAs(err, codes.PermissionDenied) {
 		return fmt.Errorf("%w; a job needs its lock, and read and write permission for the key once/%s", err, name)
 	}
 	return err

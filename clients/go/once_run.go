@@ -25,7 +25,7 @@ const (
 type Run struct {
 	// Slot is the scheduled time that identifies the run.
 	Slot time.Time
-	// Period is 0 if the run had an explicit slot and no period.
+	// Period is 0 if the run had only an expression or an explicit slot.
 	Period time.Duration
 	Host   string
 	PID    int64
@@ -48,9 +48,17 @@ type Run struct {
 	LastSuccess time.Time
 	// FollowsFailure tells that the previous run failed or was interrupted.
 	FollowsFailure bool
+	// Manual tells that the run was requested with `tenure job trigger`.
+	Manual bool
+	// Cron is the crontab expression under which the run was started, if there was one.
+	Cron string
 }
 
 func runOf(run *wire.JobRun) Run {
+	if run == nil {
+		return Run{}
+	}
+
 	state := RunStarted
 	switch run.GetState() {
 	case wire.JobRun_SUCCEEDED:
@@ -72,6 +80,7 @@ func runOf(run *wire.JobRun) Run {
 		ExitCode: run.ExitCode, Error: run.GetError(), TimeZone: run.GetTimeZone(),
 		Triggered: optionalTime(run.GetTriggerUnixMs()), OverdueAfter: overdueAfter,
 		LastSuccess: optionalTime(run.GetLastSuccessUnixMs()), FollowsFailure: run.GetFollowsFailure(),
+		Manual: run.GetManual(), Cron: run.GetCron(),
 	}
 }
 

@@ -21,8 +21,8 @@ var errSlotDone = errors.New("another caller has started the slot")
 
 // acquire returns either the lock, or the response because of which the slot is skipped.
 func (j *onceJob) acquire(ctx context.Context) (*Locked, *wire.CheckJobResponse, error) {
-	// Until the server has named the end of the slot, a whole period stands in for it.
-	giveUp := fromNow(j.waitLimit(time.Duration(j.trigger.GetPeriodS()) * time.Second))
+	// Until the server has named the end of the slot, a whole period stands in for it, if there is one.
+	giveUp := fromNow(j.waitLimit(cmp.Or(time.Duration(j.trigger.GetPeriodS())*time.Second, forever)))
 	first, err := j.checkUntil(ctx, giveUp)
 	switch {
 	case isOutage(err) && giveUp.until() > 0:
@@ -31,7 +31,7 @@ func (j *onceJob) acquire(ctx context.Context) (*Locked, *wire.CheckJobResponse,
 		return nil, nil, err
 	case first.GetOutcome() == wire.CheckJobResponse_DONE:
 		return nil, first, nil
-	default:
+	case first.GetSlotEnd() != 0:
 		giveUp = min(giveUp, fromNow(j.waitLimit(time.Unix(first.GetSlotEnd(), 0).Sub(wallClock()))))
 	}
 
@@ -51,7 +51,7 @@ func (j *onceJob) acquire(ctx context.Context) (*Locked, *wire.CheckJobResponse,
 
 // waitLimit returns the lock's limit, or by default the time until the slot ends.
 func (j *onceJob) waitLimit(untilSlotEnd time.Duration) time.Duration {
-	if j.lock.wait == forever && j.trigger.GetPeriodS() > 0 {
+	if j.lock.wait == forever {
 		return max(untilSlotEnd, onceWaitMin)
 	}
 	return max(j.lock.wait, onceWaitMin)
@@ -66,13 +66,13 @@ func (j *onceJob) check(ctx context.Context) (*wire.CheckJobResponse, error) {
 // checkUntil treats a check like the request for the lock: it outlasts outages until the limit, and is
 // cut off soon after.
 func (j *onceJob) checkUntil(ctx context.Context, giveUp moment) (*wire.CheckJobResponse, error) {
-	if giveUp == never {
-		return j.check(ctx)
-	}
-	ctx, entry := j.lock.client.withOverrun(ctx, giveUp)
-	defer j.lock.client.pool.watchdog.release(entry)
-
 	client := j.lock.client
+	if giveUp != never {
+		var entry *watched
+		ctx, entry = client.withOverrun(ctx, giveUp)
+		defer client.pool.watchdog.release(entry)
+	}
+
 	earlier := client.pool.lastFault.Load()
 	last, err := j.check(ctx)
 	for mayPass(err, nil) && giveUp.until() > 0 {

@@ -3,6 +3,7 @@
 package tenure
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -30,6 +31,8 @@ type stream[T any] struct {
 	restart func()
 	// servesGrants: the stream continues after Close while functions run.
 	servesGrants bool
+	// idleInterval, if set, replaces the client's for a stream with rarer heartbeats.
+	idleInterval time.Duration
 	// request returns the request for each opening.
 	request func() (proto.Message, error)
 	// metadata, if set, returns further keys and values for each opening.
@@ -146,7 +149,7 @@ func (s stream[T]) read(ctx context.Context, c *Client, connection *grpc.ClientC
 				return reopenIfExpired(err)
 			}
 			wasAccepted = true
-		case <-time.After(c.idleInterval):
+		case <-time.After(cmp.Or(s.idleInterval, c.idleInterval)):
 			intervals++
 			if s.probe != nil && s.probe(ctx, open, intervals) {
 				intervals = 0

@@ -8,7 +8,7 @@
 //
 // It has keys, leases, locks, elections and the registry in the simplest form that behaves the same:
 // one member, nothing on disk, and no time but what Advance lets pass. Scheduled jobs have periods in UTC or
-// named slots, and no key.
+// named slots, and no key. A job under Serve runs only after Trigger.
 package tenuretest
 
 import (
@@ -47,6 +47,8 @@ type Server struct {
 	elections map[string]*queue
 	instances map[[2]string]*wire.Instance
 	runs      map[string]*wire.JobRun
+	// manualRuns counts the calls of Trigger whose runs have not started.
+	manualRuns map[string]int
 }
 
 type session struct {
@@ -67,6 +69,7 @@ func New(t testing.TB) *Server {
 		endpoint: listener.Addr().String(), changed: make(chan struct{}), revision: 1,
 		keys: map[string]*etcd.KeyValue{}, sessions: map[int64]*session{}, locks: map[string]*queue{},
 		elections: map[string]*queue{}, instances: map[[2]string]*wire.Instance{}, runs: map[string]*wire.JobRun{},
+		manualRuns: map[string]int{},
 	}
 	methods := s.methods()
 	server := grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
@@ -153,6 +156,7 @@ func (s *Server) methods() map[string]method {
 		"/tenure.v1.Locks/CheckToken":          unary(s, s.checkToken),
 		"/tenure.v1.Locks/Acquire":             following(s.acquire),
 		"/tenure.v1.Locks/Release":             unary(s, s.release),
+		"/tenure.v1.Jobs/Serve":                following(s.serveJob),
 		"/tenure.v1.Jobs/Check":                unary(s, s.checkJob),
 		"/tenure.v1.Jobs/Start":                unary(s, s.startJob),
 		"/tenure.v1.Jobs/Finish":               unary(s, s.finishJob),

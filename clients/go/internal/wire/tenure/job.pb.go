@@ -24,6 +24,59 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+type JobGap_Cause int32
+
+const (
+	JobGap_CAUSE_UNSPECIFIED JobGap_Cause = 0
+	JobGap_MISSED            JobGap_Cause = 1
+	JobGap_PAUSED            JobGap_Cause = 2
+	// The slots precede a recovery of the cluster, and may have run.
+	JobGap_UNKNOWN JobGap_Cause = 3
+)
+
+// Enum value maps for JobGap_Cause.
+var (
+	JobGap_Cause_name = map[int32]string{
+		0: "CAUSE_UNSPECIFIED",
+		1: "MISSED",
+		2: "PAUSED",
+		3: "UNKNOWN",
+	}
+	JobGap_Cause_value = map[string]int32{
+		"CAUSE_UNSPECIFIED": 0,
+		"MISSED":            1,
+		"PAUSED":            2,
+		"UNKNOWN":           3,
+	}
+)
+
+func (x JobGap_Cause) Enum() *JobGap_Cause {
+	p := new(JobGap_Cause)
+	*p = x
+	return p
+}
+
+func (x JobGap_Cause) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (JobGap_Cause) Descriptor() protoreflect.EnumDescriptor {
+	return file_tenure_v1_job_proto_enumTypes[0].Descriptor()
+}
+
+func (JobGap_Cause) Type() protoreflect.EnumType {
+	return &file_tenure_v1_job_proto_enumTypes[0]
+}
+
+func (x JobGap_Cause) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use JobGap_Cause.Descriptor instead.
+func (JobGap_Cause) EnumDescriptor() ([]byte, []int) {
+	return file_tenure_v1_job_proto_rawDescGZIP(), []int{2, 0}
+}
+
 type JobRun_State int32
 
 const (
@@ -64,11 +117,11 @@ func (x JobRun_State) String() string {
 }
 
 func (JobRun_State) Descriptor() protoreflect.EnumDescriptor {
-	return file_tenure_v1_job_proto_enumTypes[0].Descriptor()
+	return file_tenure_v1_job_proto_enumTypes[1].Descriptor()
 }
 
 func (JobRun_State) Type() protoreflect.EnumType {
-	return &file_tenure_v1_job_proto_enumTypes[0]
+	return &file_tenure_v1_job_proto_enumTypes[1]
 }
 
 func (x JobRun_State) Number() protoreflect.EnumNumber {
@@ -77,7 +130,7 @@ func (x JobRun_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use JobRun_State.Descriptor instead.
 func (JobRun_State) EnumDescriptor() ([]byte, []int) {
-	return file_tenure_v1_job_proto_rawDescGZIP(), []int{1, 0}
+	return file_tenure_v1_job_proto_rawDescGZIP(), []int{8, 0}
 }
 
 type CheckJobResponse_Outcome int32
@@ -119,11 +172,11 @@ func (x CheckJobResponse_Outcome) String() string {
 }
 
 func (CheckJobResponse_Outcome) Descriptor() protoreflect.EnumDescriptor {
-	return file_tenure_v1_job_proto_enumTypes[1].Descriptor()
+	return file_tenure_v1_job_proto_enumTypes[2].Descriptor()
 }
 
 func (CheckJobResponse_Outcome) Type() protoreflect.EnumType {
-	return &file_tenure_v1_job_proto_enumTypes[1]
+	return &file_tenure_v1_job_proto_enumTypes[2]
 }
 
 func (x CheckJobResponse_Outcome) Number() protoreflect.EnumNumber {
@@ -132,26 +185,30 @@ func (x CheckJobResponse_Outcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use CheckJobResponse_Outcome.Descriptor instead.
 func (CheckJobResponse_Outcome) EnumDescriptor() ([]byte, []int) {
-	return file_tenure_v1_job_proto_rawDescGZIP(), []int{3, 0}
+	return file_tenure_v1_job_proto_rawDescGZIP(), []int{13, 0}
 }
 
-// One occasion to run a job. It needs a time and a period, or a slot. Send it unchanged with every
-// call for that occasion.
+// One occasion on which an outside scheduler starts a job. It needs a slot, or a time together with a
+// crontab expression or a period. Send it unchanged with every call for that occasion.
 type JobTrigger struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The caller's wall clock when its scheduler fired.
 	UnixMs int64 `protobuf:"varint,1,opt,name=unix_ms,json=unixMs,proto3" json:"unix_ms,omitempty"`
 	// 0 for none.
 	PeriodS int64 `protobuf:"varint,2,opt,name=period_s,json=periodS,proto3" json:"period_s,omitempty"`
-	// The IANA time zone to which periods are aligned, such as Europe/London. Empty for UTC.
+	// The IANA time zone of the expression or the periods, such as Europe/London. Empty for UTC.
 	TimeZone string `protobuf:"bytes,3,opt,name=time_zone,json=timeZone,proto3" json:"time_zone,omitempty"`
-	// The scheduled time in Unix seconds, which is not rounded. The default is the start of the period.
+	// The scheduled time in Unix seconds, which is not rounded. The default is the expression's latest
+	// time, or the start of the period.
 	Slot *int64 `protobuf:"varint,4,opt,name=slot,proto3,oneof" json:"slot,omitempty"`
 	// Start the slot again unless it has succeeded.
 	Retry bool `protobuf:"varint,5,opt,name=retry,proto3" json:"retry,omitempty"`
 	// Time from this start until the job is overdue; 0 for never. By default, it is overdue when a
 	// whole period has passed without a run.
 	OverdueAfterS *int64 `protobuf:"varint,6,opt,name=overdue_after_s,json=overdueAfterS,proto3,oneof" json:"overdue_after_s,omitempty"`
+	// The scheduler's own expression, in place of a period. A start stores it as the job's schedule,
+	// unless runners wait.
+	Cron          string `protobuf:"bytes,7,opt,name=cron,proto3" json:"cron,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -228,6 +285,655 @@ func (x *JobTrigger) GetOverdueAfterS() int64 {
 	return 0
 }
 
+func (x *JobTrigger) GetCron() string {
+	if x != nil {
+		return x.Cron
+	}
+	return ""
+}
+
+type JobSchedule struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The five fields of a crontab, optionally after one for seconds, or a name such as `@daily`.
+	Cron string `protobuf:"bytes,1,opt,name=cron,proto3" json:"cron,omitempty"`
+	// An IANA name such as Europe/London. Empty for UTC.
+	TimeZone string `protobuf:"bytes,2,opt,name=time_zone,json=timeZone,proto3" json:"time_zone,omitempty"`
+	// Time after which a slot that has not started is missed. With 0, it stays due until the next slot.
+	StartWithinS int64 `protobuf:"varint,3,opt,name=start_within_s,json=startWithinS,proto3" json:"start_within_s,omitempty"`
+	// Number of times that a failed or interrupted slot is started again, until the next slot.
+	Retries       uint32 `protobuf:"varint,4,opt,name=retries,proto3" json:"retries,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *JobSchedule) Reset() {
+	*x = JobSchedule{}
+	mi := &file_tenure_v1_job_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JobSchedule) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JobSchedule) ProtoMessage() {}
+
+func (x *JobSchedule) ProtoReflect() protoreflect.Message {
+	mi := &file_tenure_v1_job_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JobSchedule.ProtoReflect.Descriptor instead.
+func (*JobSchedule) Descriptor() ([]byte, []int) {
+	return file_tenure_v1_job_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *JobSchedule) GetCron() string {
+	if x != nil {
+		return x.Cron
+	}
+	return ""
+}
+
+func (x *JobSchedule) GetTimeZone() string {
+	if x != nil {
+		return x.TimeZone
+	}
+	return ""
+}
+
+func (x *JobSchedule) GetStartWithinS() int64 {
+	if x != nil {
+		return x.StartWithinS
+	}
+	return 0
+}
+
+func (x *JobSchedule) GetRetries() uint32 {
+	if x != nil {
+		return x.Retries
+	}
+	return 0
+}
+
+// Consecutive slots without a recorded run.
+type JobGap struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Cause JobGap_Cause           `protobuf:"varint,1,opt,name=cause,proto3,enum=tenure.client.tenure.v1.JobGap_Cause" json:"cause,omitempty"`
+	// Unix seconds.
+	FirstSlot int64 `protobuf:"varint,2,opt,name=first_slot,json=firstSlot,proto3" json:"first_slot,omitempty"`
+	LastSlot  int64 `protobuf:"varint,3,opt,name=last_slot,json=lastSlot,proto3" json:"last_slot,omitempty"`
+	// Slots of a schedule are counted up to 1,000.
+	Count int64 `protobuf:"varint,4,opt,name=count,proto3" json:"count,omitempty"`
+	// The time at which the gap ended.
+	UnixMs        int64 `protobuf:"varint,5,opt,name=unix_ms,json=unixMs,proto3" json:"unix_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *JobGap) Reset() {
+	*x = JobGap{}
+	mi := &file_tenure_v1_job_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JobGap) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JobGap) ProtoMessage() {}
+
+func (x *JobGap) ProtoReflect() protoreflect.Message {
+	mi := &file_tenure_v1_job_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JobGap.ProtoReflect.Descriptor instead.
+func (*JobGap) Descriptor() ([]byte, []int) {
+	return file_tenure_v1_job_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *JobGap) GetCause() JobGap_Cause {
+	if x != nil {
+		return x.Cause
+	}
+	return JobGap_CAUSE_UNSPECIFIED
+}
+
+func (x *JobGap) GetFirstSlot() int64 {
+	if x != nil {
+		return x.FirstSlot
+	}
+	return 0
+}
+
+func (x *JobGap) GetLastSlot() int64 {
+	if x != nil {
+		return x.LastSlot
+	}
+	return 0
+}
+
+func (x *JobGap) GetCount() int64 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
+func (x *JobGap) GetUnixMs() int64 {
+	if x != nil {
+		return x.UnixMs
+	}
+	return 0
+}
+
+type JobPause struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	SinceUnixMs   int64                  `protobuf:"varint,1,opt,name=since_unix_ms,json=sinceUnixMs,proto3" json:"since_unix_ms,omitempty"`
+	By            string                 `protobuf:"bytes,2,opt,name=by,proto3" json:"by,omitempty"`
+	Reason        string                 `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *JobPause) Reset() {
+	*x = JobPause{}
+	mi := &file_tenure_v1_job_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JobPause) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JobPause) ProtoMessage() {}
+
+func (x *JobPause) ProtoReflect() protoreflect.Message {
+	mi := &file_tenure_v1_job_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JobPause.ProtoReflect.Descriptor instead.
+func (*JobPause) Descriptor() ([]byte, []int) {
+	return file_tenure_v1_job_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *JobPause) GetSinceUnixMs() int64 {
+	if x != nil {
+		return x.SinceUnixMs
+	}
+	return 0
+}
+
+func (x *JobPause) GetBy() string {
+	if x != nil {
+		return x.By
+	}
+	return ""
+}
+
+func (x *JobPause) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+// A manual run that has not started yet.
+type JobManualRun struct {
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	RequestedUnixMs int64                  `protobuf:"varint,1,opt,name=requested_unix_ms,json=requestedUnixMs,proto3" json:"requested_unix_ms,omitempty"`
+	// Absent for an extra run.
+	Slot          *int64 `protobuf:"varint,2,opt,name=slot,proto3,oneof" json:"slot,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *JobManualRun) Reset() {
+	*x = JobManualRun{}
+	mi := &file_tenure_v1_job_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JobManualRun) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JobManualRun) ProtoMessage() {}
+
+func (x *JobManualRun) ProtoReflect() protoreflect.Message {
+	mi := &file_tenure_v1_job_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JobManualRun.ProtoReflect.Descriptor instead.
+func (*JobManualRun) Descriptor() ([]byte, []int) {
+	return file_tenure_v1_job_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *JobManualRun) GetRequestedUnixMs() int64 {
+	if x != nil {
+		return x.RequestedUnixMs
+	}
+	return 0
+}
+
+func (x *JobManualRun) GetSlot() int64 {
+	if x != nil && x.Slot != nil {
+		return *x.Slot
+	}
+	return 0
+}
+
+// The value of a key `job/NAME/runner/ID`.
+type JobRunner struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Host  string                 `protobuf:"bytes,1,opt,name=host,proto3" json:"host,omitempty"`
+	Pid   int64                  `protobuf:"varint,2,opt,name=pid,proto3" json:"pid,omitempty"`
+	// The schedule that this runner has, which may differ from the job's.
+	Schedule      *JobSchedule `protobuf:"bytes,3,opt,name=schedule,proto3" json:"schedule,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *JobRunner) Reset() {
+	*x = JobRunner{}
+	mi := &file_tenure_v1_job_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JobRunner) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JobRunner) ProtoMessage() {}
+
+func (x *JobRunner) ProtoReflect() protoreflect.Message {
+	mi := &file_tenure_v1_job_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JobRunner.ProtoReflect.Descriptor instead.
+func (*JobRunner) Descriptor() ([]byte, []int) {
+	return file_tenure_v1_job_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *JobRunner) GetHost() string {
+	if x != nil {
+		return x.Host
+	}
+	return ""
+}
+
+func (x *JobRunner) GetPid() int64 {
+	if x != nil {
+		return x.Pid
+	}
+	return 0
+}
+
+func (x *JobRunner) GetSchedule() *JobSchedule {
+	if x != nil {
+		return x.Schedule
+	}
+	return nil
+}
+
+// The value of the key `job/NAME/schedule`. Times without a unit are Unix seconds.
+type JobScheduleRecord struct {
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Schedule       *JobSchedule           `protobuf:"bytes,1,opt,name=schedule,proto3" json:"schedule,omitempty"`
+	DeclaredUnixMs int64                  `protobuf:"varint,2,opt,name=declared_unix_ms,json=declaredUnixMs,proto3" json:"declared_unix_ms,omitempty"`
+	// A runner has declared the schedule, and not an outside scheduler.
+	Served bool `protobuf:"varint,3,opt,name=served,proto3" json:"served,omitempty"`
+	// The cluster that wrote this value. Another one has been recovered from it.
+	ClusterId uint64 `protobuf:"varint,4,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	// The slots up to this time have been started, belong to a gap, or precede the schedule.
+	Settled int64 `protobuf:"varint,5,opt,name=settled,proto3" json:"settled,omitempty"`
+	// The time of the latest recovery; 0 for none.
+	Recovered int64 `protobuf:"varint,6,opt,name=recovered,proto3" json:"recovered,omitempty"`
+	// A slot of the previous schedule that is still due, and the end of its `start_within_s`.
+	KeptSlot  *int64                   `protobuf:"varint,7,opt,name=kept_slot,json=keptSlot,proto3,oneof" json:"kept_slot,omitempty"`
+	KeptUntil *int64                   `protobuf:"varint,8,opt,name=kept_until,json=keptUntil,proto3,oneof" json:"kept_until,omitempty"`
+	Retry     *JobScheduleRecord_Retry `protobuf:"bytes,9,opt,name=retry,proto3" json:"retry,omitempty"`
+	Pause     *JobPause                `protobuf:"bytes,10,opt,name=pause,proto3" json:"pause,omitempty"`
+	ManualRun *JobManualRun            `protobuf:"bytes,11,opt,name=manual_run,json=manualRun,proto3" json:"manual_run,omitempty"`
+	// The latest gap.
+	Gap *JobGap `protobuf:"bytes,12,opt,name=gap,proto3" json:"gap,omitempty"`
+	// As in JobScheduleStatus, with the id of the request that has set it.
+	Version       int64  `protobuf:"varint,13,opt,name=version,proto3" json:"version,omitempty"`
+	RequestId     string `protobuf:"bytes,14,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *JobScheduleRecord) Reset() {
+	*x = JobScheduleRecord{}
+	mi := &file_tenure_v1_job_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JobScheduleRecord) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JobScheduleRecord) ProtoMessage() {}
+
+func (x *JobScheduleRecord) ProtoReflect() protoreflect.Message {
+	mi := &file_tenure_v1_job_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JobScheduleRecord.ProtoReflect.Descriptor instead.
+func (*JobScheduleRecord) Descriptor() ([]byte, []int) {
+	return file_tenure_v1_job_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *JobScheduleRecord) GetSchedule() *JobSchedule {
+	if x != nil {
+		return x.Schedule
+	}
+	return nil
+}
+
+func (x *JobScheduleRecord) GetDeclaredUnixMs() int64 {
+	if x != nil {
+		return x.DeclaredUnixMs
+	}
+	return 0
+}
+
+func (x *JobScheduleRecord) GetServed() bool {
+	if x != nil {
+		return x.Served
+	}
+	return false
+}
+
+func (x *JobScheduleRecord) GetClusterId() uint64 {
+	if x != nil {
+		return x.ClusterId
+	}
+	return 0
+}
+
+func (x *JobScheduleRecord) GetSettled() int64 {
+	if x != nil {
+		return x.Settled
+	}
+	return 0
+}
+
+func (x *JobScheduleRecord) GetRecovered() int64 {
+	if x != nil {
+		return x.Recovered
+	}
+	return 0
+}
+
+func (x *JobScheduleRecord) GetKeptSlot() int64 {
+	if x != nil && x.KeptSlot != nil {
+		return *x.KeptSlot
+	}
+	return 0
+}
+
+func (x *JobScheduleRecord) GetKeptUntil() int64 {
+	if x != nil && x.KeptUntil != nil {
+		return *x.KeptUntil
+	}
+	return 0
+}
+
+func (x *JobScheduleRecord) GetRetry() *JobScheduleRecord_Retry {
+	if x != nil {
+		return x.Retry
+	}
+	return nil
+}
+
+func (x *JobScheduleRecord) GetPause() *JobPause {
+	if x != nil {
+		return x.Pause
+	}
+	return nil
+}
+
+func (x *JobScheduleRecord) GetManualRun() *JobManualRun {
+	if x != nil {
+		return x.ManualRun
+	}
+	return nil
+}
+
+func (x *JobScheduleRecord) GetGap() *JobGap {
+	if x != nil {
+		return x.Gap
+	}
+	return nil
+}
+
+func (x *JobScheduleRecord) GetVersion() int64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+func (x *JobScheduleRecord) GetRequestId() string {
+	if x != nil {
+		return x.RequestId
+	}
+	return ""
+}
+
+type JobScheduleStatus struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Name     string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Schedule *JobSchedule           `protobuf:"bytes,2,opt,name=schedule,proto3" json:"schedule,omitempty"`
+	// The next three scheduled times, in Unix seconds.
+	NextSlots []int64 `protobuf:"varint,3,rep,packed,name=next_slots,json=nextSlots,proto3" json:"next_slots,omitempty"`
+	// The same times on the clock of the schedule's zone, such as `2027-02-01 06:00 Asia/Tokyo`.
+	NextTimes []string `protobuf:"bytes,4,rep,name=next_times,json=nextTimes,proto3" json:"next_times,omitempty"`
+	// The first 100 runners. ListSchedules omits them.
+	Runners     []*JobRunner `protobuf:"bytes,5,rep,name=runners,proto3" json:"runners,omitempty"`
+	RunnerCount int64        `protobuf:"varint,6,opt,name=runner_count,json=runnerCount,proto3" json:"runner_count,omitempty"`
+	// A runner has declared the schedule, and not an outside scheduler.
+	Served bool `protobuf:"varint,7,opt,name=served,proto3" json:"served,omitempty"`
+	// Absent unless the job is paused.
+	Pause *JobPause `protobuf:"bytes,8,opt,name=pause,proto3" json:"pause,omitempty"`
+	// The oldest slot that has not started although its time has come.
+	UnstartedSlot *int64 `protobuf:"varint,9,opt,name=unstarted_slot,json=unstartedSlot,proto3,oneof" json:"unstarted_slot,omitempty"`
+	// A slot has been missed, and no later one has started.
+	Overdue   bool          `protobuf:"varint,10,opt,name=overdue,proto3" json:"overdue,omitempty"`
+	ManualRun *JobManualRun `protobuf:"bytes,11,opt,name=manual_run,json=manualRun,proto3" json:"manual_run,omitempty"`
+	// The latest gap that has ended, if there was one.
+	Gap *JobGap `protobuf:"bytes,12,opt,name=gap,proto3" json:"gap,omitempty"`
+	// Changes with each accepted request of Trigger or Pause.
+	Version int64 `protobuf:"varint,13,opt,name=version,proto3" json:"version,omitempty"`
+	// The time from which the job is overdue, unless a slot starts. Absent during a pause.
+	OverdueUnixMs *int64 `protobuf:"varint,14,opt,name=overdue_unix_ms,json=overdueUnixMs,proto3,oneof" json:"overdue_unix_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *JobScheduleStatus) Reset() {
+	*x = JobScheduleStatus{}
+	mi := &file_tenure_v1_job_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JobScheduleStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JobScheduleStatus) ProtoMessage() {}
+
+func (x *JobScheduleStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_tenure_v1_job_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JobScheduleStatus.ProtoReflect.Descriptor instead.
+func (*JobScheduleStatus) Descriptor() ([]byte, []int) {
+	return file_tenure_v1_job_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *JobScheduleStatus) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *JobScheduleStatus) GetSchedule() *JobSchedule {
+	if x != nil {
+		return x.Schedule
+	}
+	return nil
+}
+
+func (x *JobScheduleStatus) GetNextSlots() []int64 {
+	if x != nil {
+		return x.NextSlots
+	}
+	return nil
+}
+
+func (x *JobScheduleStatus) GetNextTimes() []string {
+	if x != nil {
+		return x.NextTimes
+	}
+	return nil
+}
+
+func (x *JobScheduleStatus) GetRunners() []*JobRunner {
+	if x != nil {
+		return x.Runners
+	}
+	return nil
+}
+
+func (x *JobScheduleStatus) GetRunnerCount() int64 {
+	if x != nil {
+		return x.RunnerCount
+	}
+	return 0
+}
+
+func (x *JobScheduleStatus) GetServed() bool {
+	if x != nil {
+		return x.Served
+	}
+	return false
+}
+
+func (x *JobScheduleStatus) GetPause() *JobPause {
+	if x != nil {
+		return x.Pause
+	}
+	return nil
+}
+
+func (x *JobScheduleStatus) GetUnstartedSlot() int64 {
+	if x != nil && x.UnstartedSlot != nil {
+		return *x.UnstartedSlot
+	}
+	return 0
+}
+
+func (x *JobScheduleStatus) GetOverdue() bool {
+	if x != nil {
+		return x.Overdue
+	}
+	return false
+}
+
+func (x *JobScheduleStatus) GetManualRun() *JobManualRun {
+	if x != nil {
+		return x.ManualRun
+	}
+	return nil
+}
+
+func (x *JobScheduleStatus) GetGap() *JobGap {
+	if x != nil {
+		return x.Gap
+	}
+	return nil
+}
+
+func (x *JobScheduleStatus) GetVersion() int64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+func (x *JobScheduleStatus) GetOverdueUnixMs() int64 {
+	if x != nil && x.OverdueUnixMs != nil {
+		return *x.OverdueUnixMs
+	}
+	return 0
+}
+
 type JobRun struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	State JobRun_State           `protobuf:"varint,1,opt,name=state,proto3,enum=tenure.client.tenure.v1.JobRun_State" json:"state,omitempty"`
@@ -254,13 +960,17 @@ type JobRun struct {
 	OverdueAfterS *int64 `protobuf:"varint,16,opt,name=overdue_after_s,json=overdueAfterS,proto3,oneof" json:"overdue_after_s,omitempty"`
 	// The previous run failed or was interrupted.
 	FollowsFailure bool `protobuf:"varint,17,opt,name=follows_failure,json=followsFailure,proto3" json:"follows_failure,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The run was requested with Trigger. The slot of an extra run is the time of that request.
+	Manual bool `protobuf:"varint,18,opt,name=manual,proto3" json:"manual,omitempty"`
+	// The crontab expression under which the run was started, if there was one.
+	Cron          string `protobuf:"bytes,19,opt,name=cron,proto3" json:"cron,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *JobRun) Reset() {
 	*x = JobRun{}
-	mi := &file_tenure_v1_job_proto_msgTypes[1]
+	mi := &file_tenure_v1_job_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -272,7 +982,7 @@ func (x *JobRun) String() string {
 func (*JobRun) ProtoMessage() {}
 
 func (x *JobRun) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_job_proto_msgTypes[1]
+	mi := &file_tenure_v1_job_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -285,7 +995,7 @@ func (x *JobRun) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobRun.ProtoReflect.Descriptor instead.
 func (*JobRun) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_job_proto_rawDescGZIP(), []int{1}
+	return file_tenure_v1_job_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *JobRun) GetState() JobRun_State {
@@ -407,6 +1117,235 @@ func (x *JobRun) GetFollowsFailure() bool {
 	return false
 }
 
+func (x *JobRun) GetManual() bool {
+	if x != nil {
+		return x.Manual
+	}
+	return false
+}
+
+func (x *JobRun) GetCron() string {
+	if x != nil {
+		return x.Cron
+	}
+	return ""
+}
+
+type ServeJobRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the job's lock.
+	Name     string       `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Schedule *JobSchedule `protobuf:"bytes,2,opt,name=schedule,proto3" json:"schedule,omitempty"`
+	// 0 at the runner's start, and afterwards the latest value that a response has had. With it, the
+	// schedule is declared only if the cluster has none or has another ID.
+	DeclaredIn uint64 `protobuf:"varint,3,opt,name=declared_in,json=declaredIn,proto3" json:"declared_in,omitempty"`
+	// The caller's wall clock. No slot starts more than five minutes ahead of it.
+	UnixMs int64 `protobuf:"varint,4,opt,name=unix_ms,json=unixMs,proto3" json:"unix_ms,omitempty"`
+	// As in the request of Start.
+	Host          string `protobuf:"bytes,5,opt,name=host,proto3" json:"host,omitempty"`
+	Pid           int64  `protobuf:"varint,6,opt,name=pid,proto3" json:"pid,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ServeJobRequest) Reset() {
+	*x = ServeJobRequest{}
+	mi := &file_tenure_v1_job_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ServeJobRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ServeJobRequest) ProtoMessage() {}
+
+func (x *ServeJobRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_tenure_v1_job_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ServeJobRequest.ProtoReflect.Descriptor instead.
+func (*ServeJobRequest) Descriptor() ([]byte, []int) {
+	return file_tenure_v1_job_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *ServeJobRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *ServeJobRequest) GetSchedule() *JobSchedule {
+	if x != nil {
+		return x.Schedule
+	}
+	return nil
+}
+
+func (x *ServeJobRequest) GetDeclaredIn() uint64 {
+	if x != nil {
+		return x.DeclaredIn
+	}
+	return 0
+}
+
+func (x *ServeJobRequest) GetUnixMs() int64 {
+	if x != nil {
+		return x.UnixMs
+	}
+	return 0
+}
+
+func (x *ServeJobRequest) GetHost() string {
+	if x != nil {
+		return x.Host
+	}
+	return ""
+}
+
+func (x *ServeJobRequest) GetPid() int64 {
+	if x != nil {
+		return x.Pid
+	}
+	return 0
+}
+
+// A response without an offer or a warning is a heartbeat.
+type ServeJobResponse struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Header *etcd.ResponseHeader   `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
+	// The cluster's ID once the schedule is declared, and 0 before.
+	DeclaredIn uint64 `protobuf:"varint,2,opt,name=declared_in,json=declaredIn,proto3" json:"declared_in,omitempty"`
+	// Try to acquire the lock without waiting, and pass this to Start. An outdated offer is harmless.
+	Offer *JobOffer `protobuf:"bytes,3,opt,name=offer,proto3" json:"offer,omitempty"`
+	// Text to log.
+	Warning string `protobuf:"bytes,4,opt,name=warning,proto3" json:"warning,omitempty"`
+	// The stream ends here, although the member is healthy. Open another at once.
+	Last          bool `protobuf:"varint,5,opt,name=last,proto3" json:"last,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ServeJobResponse) Reset() {
+	*x = ServeJobResponse{}
+	mi := &file_tenure_v1_job_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ServeJobResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ServeJobResponse) ProtoMessage() {}
+
+func (x *ServeJobResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_tenure_v1_job_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ServeJobResponse.ProtoReflect.Descriptor instead.
+func (*ServeJobResponse) Descriptor() ([]byte, []int) {
+	return file_tenure_v1_job_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *ServeJobResponse) GetHeader() *etcd.ResponseHeader {
+	if x != nil {
+		return x.Header
+	}
+	return nil
+}
+
+func (x *ServeJobResponse) GetDeclaredIn() uint64 {
+	if x != nil {
+		return x.DeclaredIn
+	}
+	return 0
+}
+
+func (x *ServeJobResponse) GetOffer() *JobOffer {
+	if x != nil {
+		return x.Offer
+	}
+	return nil
+}
+
+func (x *ServeJobResponse) GetWarning() string {
+	if x != nil {
+		return x.Warning
+	}
+	return ""
+}
+
+func (x *ServeJobResponse) GetLast() bool {
+	if x != nil {
+		return x.Last
+	}
+	return false
+}
+
+type JobOffer struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The member's time of the offer.
+	UnixMs        int64 `protobuf:"varint,1,opt,name=unix_ms,json=unixMs,proto3" json:"unix_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *JobOffer) Reset() {
+	*x = JobOffer{}
+	mi := &file_tenure_v1_job_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JobOffer) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JobOffer) ProtoMessage() {}
+
+func (x *JobOffer) ProtoReflect() protoreflect.Message {
+	mi := &file_tenure_v1_job_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JobOffer.ProtoReflect.Descriptor instead.
+func (*JobOffer) Descriptor() ([]byte, []int) {
+	return file_tenure_v1_job_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *JobOffer) GetUnixMs() int64 {
+	if x != nil {
+		return x.UnixMs
+	}
+	return 0
+}
+
 type CheckJobRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the job's lock.
@@ -418,7 +1357,7 @@ type CheckJobRequest struct {
 
 func (x *CheckJobRequest) Reset() {
 	*x = CheckJobRequest{}
-	mi := &file_tenure_v1_job_proto_msgTypes[2]
+	mi := &file_tenure_v1_job_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -430,7 +1369,7 @@ func (x *CheckJobRequest) String() string {
 func (*CheckJobRequest) ProtoMessage() {}
 
 func (x *CheckJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_job_proto_msgTypes[2]
+	mi := &file_tenure_v1_job_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -443,7 +1382,7 @@ func (x *CheckJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckJobRequest.ProtoReflect.Descriptor instead.
 func (*CheckJobRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_job_proto_rawDescGZIP(), []int{2}
+	return file_tenure_v1_job_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *CheckJobRequest) GetName() string {
@@ -466,19 +1405,23 @@ type CheckJobResponse struct {
 	Outcome CheckJobResponse_Outcome `protobuf:"varint,2,opt,name=outcome,proto3,enum=tenure.client.tenure.v1.CheckJobResponse_Outcome" json:"outcome,omitempty"`
 	// Unix seconds.
 	Slot int64 `protobuf:"varint,3,opt,name=slot,proto3" json:"slot,omitempty"`
-	// The end of the slot in Unix seconds, and so of the default wait for the lock. 0 without a period.
+	// The end of the slot in Unix seconds, and so of the default wait for the lock. 0 without a period
+	// or an expression.
 	SlotEnd int64 `protobuf:"varint,4,opt,name=slot_end,json=slotEnd,proto3" json:"slot_end,omitempty"`
 	// The latest run; absent if the job has never run.
 	Run *JobRun `protobuf:"bytes,5,opt,name=run,proto3" json:"run,omitempty"`
-	// Text to log if the slot is skipped because of a run with another period or time zone.
-	Warning       string `protobuf:"bytes,6,opt,name=warning,proto3" json:"warning,omitempty"`
+	// Text to log if the slot is skipped for a reason that the caller may not expect, such as a pause or
+	// a run with another period.
+	Warning string `protobuf:"bytes,6,opt,name=warning,proto3" json:"warning,omitempty"`
+	// The slot is skipped because the job is paused.
+	Paused        bool `protobuf:"varint,7,opt,name=paused,proto3" json:"paused,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *CheckJobResponse) Reset() {
 	*x = CheckJobResponse{}
-	mi := &file_tenure_v1_job_proto_msgTypes[3]
+	mi := &file_tenure_v1_job_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -490,7 +1433,7 @@ func (x *CheckJobResponse) String() string {
 func (*CheckJobResponse) ProtoMessage() {}
 
 func (x *CheckJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_job_proto_msgTypes[3]
+	mi := &file_tenure_v1_job_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -503,7 +1446,7 @@ func (x *CheckJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckJobResponse.ProtoReflect.Descriptor instead.
 func (*CheckJobResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_job_proto_rawDescGZIP(), []int{3}
+	return file_tenure_v1_job_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *CheckJobResponse) GetHeader() *etcd.ResponseHeader {
@@ -548,22 +1491,34 @@ func (x *CheckJobResponse) GetWarning() string {
 	return ""
 }
 
+func (x *CheckJobResponse) GetPaused() bool {
+	if x != nil {
+		return x.Paused
+	}
+	return false
+}
+
 type StartJobRequest struct {
-	state   protoimpl.MessageState `protogen:"open.v1"`
-	Name    string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	Trigger *JobTrigger            `protobuf:"bytes,2,opt,name=trigger,proto3" json:"trigger,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// Absent with an offer.
+	Trigger *JobTrigger `protobuf:"bytes,2,opt,name=trigger,proto3" json:"trigger,omitempty"`
 	// The token of the caller's exclusive grant.
 	Token int64 `protobuf:"varint,3,opt,name=token,proto3" json:"token,omitempty"`
 	// The caller's process, for display. The host has at most 256 bytes.
-	Host          string `protobuf:"bytes,4,opt,name=host,proto3" json:"host,omitempty"`
-	Pid           int64  `protobuf:"varint,5,opt,name=pid,proto3" json:"pid,omitempty"`
+	Host string `protobuf:"bytes,4,opt,name=host,proto3" json:"host,omitempty"`
+	Pid  int64  `protobuf:"varint,5,opt,name=pid,proto3" json:"pid,omitempty"`
+	// Starts the work that the job's schedule has due, if there still is any.
+	Offer *JobOffer `protobuf:"bytes,6,opt,name=offer,proto3" json:"offer,omitempty"`
+	// With an offer: the caller's wall clock at this call.
+	UnixMs        int64 `protobuf:"varint,7,opt,name=unix_ms,json=unixMs,proto3" json:"unix_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *StartJobRequest) Reset() {
 	*x = StartJobRequest{}
-	mi := &file_tenure_v1_job_proto_msgTypes[4]
+	mi := &file_tenure_v1_job_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -575,7 +1530,7 @@ func (x *StartJobRequest) String() string {
 func (*StartJobRequest) ProtoMessage() {}
 
 func (x *StartJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_job_proto_msgTypes[4]
+	mi := &file_tenure_v1_job_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -588,7 +1543,7 @@ func (x *StartJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartJobRequest.ProtoReflect.Descriptor instead.
 func (*StartJobRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_job_proto_rawDescGZIP(), []int{4}
+	return file_tenure_v1_job_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *StartJobRequest) GetName() string {
@@ -626,12 +1581,26 @@ func (x *StartJobRequest) GetPid() int64 {
 	return 0
 }
 
+func (x *StartJobRequest) GetOffer() *JobOffer {
+	if x != nil {
+		return x.Offer
+	}
+	return nil
+}
+
+func (x *StartJobRequest) GetUnixMs() int64 {
+	if x != nil {
+		return x.UnixMs
+	}
+	return 0
+}
+
 type StartJobResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Header *etcd.ResponseHeader   `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
 	// The caller must run the job now. Otherwise it skips the slot.
 	Started bool `protobuf:"varint,2,opt,name=started,proto3" json:"started,omitempty"`
-	// The caller's run, or the one that rules it out.
+	// The caller's run, or else the latest one. Absent if the job has never run.
 	Run *JobRun `protobuf:"bytes,3,opt,name=run,proto3" json:"run,omitempty"`
 	// As in the response of Check.
 	Warning       string `protobuf:"bytes,4,opt,name=warning,proto3" json:"warning,omitempty"`
@@ -641,7 +1610,7 @@ type StartJobResponse struct {
 
 func (x *StartJobResponse) Reset() {
 	*x = StartJobResponse{}
-	mi := &file_tenure_v1_job_proto_msgTypes[5]
+	mi := &file_tenure_v1_job_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -653,7 +1622,7 @@ func (x *StartJobResponse) String() string {
 func (*StartJobResponse) ProtoMessage() {}
 
 func (x *StartJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_job_proto_msgTypes[5]
+	mi := &file_tenure_v1_job_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -666,7 +1635,7 @@ func (x *StartJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartJobResponse.ProtoReflect.Descriptor instead.
 func (*StartJobResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_job_proto_rawDescGZIP(), []int{5}
+	return file_tenure_v1_job_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *StartJobResponse) GetHeader() *etcd.ResponseHeader {
@@ -711,7 +1680,7 @@ type FinishJobRequest struct {
 
 func (x *FinishJobRequest) Reset() {
 	*x = FinishJobRequest{}
-	mi := &file_tenure_v1_job_proto_msgTypes[6]
+	mi := &file_tenure_v1_job_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -723,7 +1692,7 @@ func (x *FinishJobRequest) String() string {
 func (*FinishJobRequest) ProtoMessage() {}
 
 func (x *FinishJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_job_proto_msgTypes[6]
+	mi := &file_tenure_v1_job_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -736,7 +1705,7 @@ func (x *FinishJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishJobRequest.ProtoReflect.Descriptor instead.
 func (*FinishJobRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_job_proto_rawDescGZIP(), []int{6}
+	return file_tenure_v1_job_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *FinishJobRequest) GetName() string {
@@ -777,7 +1746,7 @@ type FinishJobResponse struct {
 
 func (x *FinishJobResponse) Reset() {
 	*x = FinishJobResponse{}
-	mi := &file_tenure_v1_job_proto_msgTypes[7]
+	mi := &file_tenure_v1_job_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -789,7 +1758,7 @@ func (x *FinishJobResponse) String() string {
 func (*FinishJobResponse) ProtoMessage() {}
 
 func (x *FinishJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_job_proto_msgTypes[7]
+	mi := &file_tenure_v1_job_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -802,7 +1771,7 @@ func (x *FinishJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishJobResponse.ProtoReflect.Descriptor instead.
 func (*FinishJobResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_job_proto_rawDescGZIP(), []int{7}
+	return file_tenure_v1_job_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *FinishJobResponse) GetHeader() *etcd.ResponseHeader {
@@ -828,7 +1797,7 @@ type InspectJobRequest struct {
 
 func (x *InspectJobRequest) Reset() {
 	*x = InspectJobRequest{}
-	mi := &file_tenure_v1_job_proto_msgTypes[8]
+	mi := &file_tenure_v1_job_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -840,7 +1809,7 @@ func (x *InspectJobRequest) String() string {
 func (*InspectJobRequest) ProtoMessage() {}
 
 func (x *InspectJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_job_proto_msgTypes[8]
+	mi := &file_tenure_v1_job_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -853,7 +1822,7 @@ func (x *InspectJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InspectJobRequest.ProtoReflect.Descriptor instead.
 func (*InspectJobRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_job_proto_rawDescGZIP(), []int{8}
+	return file_tenure_v1_job_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *InspectJobRequest) GetName() string {
@@ -867,14 +1836,16 @@ type InspectJobResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Header *etcd.ResponseHeader   `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
 	// Absent if the job has never run.
-	Run           *JobRun `protobuf:"bytes,2,opt,name=run,proto3" json:"run,omitempty"`
+	Run *JobRun `protobuf:"bytes,2,opt,name=run,proto3" json:"run,omitempty"`
+	// Absent if the job has no schedule.
+	Schedule      *JobScheduleStatus `protobuf:"bytes,3,opt,name=schedule,proto3" json:"schedule,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *InspectJobResponse) Reset() {
 	*x = InspectJobResponse{}
-	mi := &file_tenure_v1_job_proto_msgTypes[9]
+	mi := &file_tenure_v1_job_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -886,7 +1857,7 @@ func (x *InspectJobResponse) String() string {
 func (*InspectJobResponse) ProtoMessage() {}
 
 func (x *InspectJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_job_proto_msgTypes[9]
+	mi := &file_tenure_v1_job_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -899,7 +1870,7 @@ func (x *InspectJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InspectJobResponse.ProtoReflect.Descriptor instead.
 func (*InspectJobResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_job_proto_rawDescGZIP(), []int{9}
+	return file_tenure_v1_job_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *InspectJobResponse) GetHeader() *etcd.ResponseHeader {
@@ -916,11 +1887,451 @@ func (x *InspectJobResponse) GetRun() *JobRun {
 	return nil
 }
 
+func (x *InspectJobResponse) GetSchedule() *JobScheduleStatus {
+	if x != nil {
+		return x.Schedule
+	}
+	return nil
+}
+
+type ListJobSchedulesRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Selects the names with this prefix.
+	Prefix string `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	// Empty for the first page, and then `next` of the previous response.
+	After         string `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListJobSchedulesRequest) Reset() {
+	*x = ListJobSchedulesRequest{}
+	mi := &file_tenure_v1_job_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListJobSchedulesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListJobSchedulesRequest) ProtoMessage() {}
+
+func (x *ListJobSchedulesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_tenure_v1_job_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListJobSchedulesRequest.ProtoReflect.Descriptor instead.
+func (*ListJobSchedulesRequest) Descriptor() ([]byte, []int) {
+	return file_tenure_v1_job_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *ListJobSchedulesRequest) GetPrefix() string {
+	if x != nil {
+		return x.Prefix
+	}
+	return ""
+}
+
+func (x *ListJobSchedulesRequest) GetAfter() string {
+	if x != nil {
+		return x.After
+	}
+	return ""
+}
+
+type ListJobSchedulesResponse struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Header    *etcd.ResponseHeader   `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
+	Schedules []*JobScheduleStatus   `protobuf:"bytes,2,rep,name=schedules,proto3" json:"schedules,omitempty"`
+	// Empty on the last page.
+	Next          string `protobuf:"bytes,3,opt,name=next,proto3" json:"next,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListJobSchedulesResponse) Reset() {
+	*x = ListJobSchedulesResponse{}
+	mi := &file_tenure_v1_job_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListJobSchedulesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListJobSchedulesResponse) ProtoMessage() {}
+
+func (x *ListJobSchedulesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_tenure_v1_job_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListJobSchedulesResponse.ProtoReflect.Descriptor instead.
+func (*ListJobSchedulesResponse) Descriptor() ([]byte, []int) {
+	return file_tenure_v1_job_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *ListJobSchedulesResponse) GetHeader() *etcd.ResponseHeader {
+	if x != nil {
+		return x.Header
+	}
+	return nil
+}
+
+func (x *ListJobSchedulesResponse) GetSchedules() []*JobScheduleStatus {
+	if x != nil {
+		return x.Schedules
+	}
+	return nil
+}
+
+func (x *ListJobSchedulesResponse) GetNext() string {
+	if x != nil {
+		return x.Next
+	}
+	return ""
+}
+
+// Makes a repeated or late copy of a request harmless. A request whose version is outdated changes
+// nothing. It fails with JOB_CHANGED, unless its id is that of the latest accepted request.
+type JobCondition struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The version from Inspect.
+	Version int64 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
+	// A random text of at most 256 bytes, which all attempts of one request share. Optional.
+	RequestId     string `protobuf:"bytes,2,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *JobCondition) Reset() {
+	*x = JobCondition{}
+	mi := &file_tenure_v1_job_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JobCondition) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JobCondition) ProtoMessage() {}
+
+func (x *JobCondition) ProtoReflect() protoreflect.Message {
+	mi := &file_tenure_v1_job_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JobCondition.ProtoReflect.Descriptor instead.
+func (*JobCondition) Descriptor() ([]byte, []int) {
+	return file_tenure_v1_job_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *JobCondition) GetVersion() int64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+func (x *JobCondition) GetRequestId() string {
+	if x != nil {
+		return x.RequestId
+	}
+	return ""
+}
+
+type TriggerJobRequest struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Name      string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Condition *JobCondition          `protobuf:"bytes,2,opt,name=condition,proto3" json:"condition,omitempty"`
+	// A past slot to run or to repeat, in Unix seconds. Without it, the run is an extra one.
+	Slot *int64 `protobuf:"varint,3,opt,name=slot,proto3,oneof" json:"slot,omitempty"`
+	// `slot` is a midnight in UTC, and stands for the first slot of that date in the schedule's zone.
+	IsDate        bool `protobuf:"varint,4,opt,name=is_date,json=isDate,proto3" json:"is_date,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TriggerJobRequest) Reset() {
+	*x = TriggerJobRequest{}
+	mi := &file_tenure_v1_job_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TriggerJobRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TriggerJobRequest) ProtoMessage() {}
+
+func (x *TriggerJobRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_tenure_v1_job_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TriggerJobRequest.ProtoReflect.Descriptor instead.
+func (*TriggerJobRequest) Descriptor() ([]byte, []int) {
+	return file_tenure_v1_job_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *TriggerJobRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *TriggerJobRequest) GetCondition() *JobCondition {
+	if x != nil {
+		return x.Condition
+	}
+	return nil
+}
+
+func (x *TriggerJobRequest) GetSlot() int64 {
+	if x != nil && x.Slot != nil {
+		return *x.Slot
+	}
+	return 0
+}
+
+func (x *TriggerJobRequest) GetIsDate() bool {
+	if x != nil {
+		return x.IsDate
+	}
+	return false
+}
+
+type PauseJobRequest struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Name      string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Condition *JobCondition          `protobuf:"bytes,2,opt,name=condition,proto3" json:"condition,omitempty"`
+	// False resumes the job, whose next slot is then the first in the future.
+	Paused bool `protobuf:"varint,3,opt,name=paused,proto3" json:"paused,omitempty"`
+	// For display.
+	By            string `protobuf:"bytes,4,opt,name=by,proto3" json:"by,omitempty"`
+	Reason        string `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PauseJobRequest) Reset() {
+	*x = PauseJobRequest{}
+	mi := &file_tenure_v1_job_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PauseJobRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PauseJobRequest) ProtoMessage() {}
+
+func (x *PauseJobRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_tenure_v1_job_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PauseJobRequest.ProtoReflect.Descriptor instead.
+func (*PauseJobRequest) Descriptor() ([]byte, []int) {
+	return file_tenure_v1_job_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *PauseJobRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *PauseJobRequest) GetCondition() *JobCondition {
+	if x != nil {
+		return x.Condition
+	}
+	return nil
+}
+
+func (x *PauseJobRequest) GetPaused() bool {
+	if x != nil {
+		return x.Paused
+	}
+	return false
+}
+
+func (x *PauseJobRequest) GetBy() string {
+	if x != nil {
+		return x.By
+	}
+	return ""
+}
+
+func (x *PauseJobRequest) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+type ControlJobResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Header        *etcd.ResponseHeader   `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
+	Schedule      *JobScheduleStatus     `protobuf:"bytes,2,opt,name=schedule,proto3" json:"schedule,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ControlJobResponse) Reset() {
+	*x = ControlJobResponse{}
+	mi := &file_tenure_v1_job_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ControlJobResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ControlJobResponse) ProtoMessage() {}
+
+func (x *ControlJobResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_tenure_v1_job_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ControlJobResponse.ProtoReflect.Descriptor instead.
+func (*ControlJobResponse) Descriptor() ([]byte, []int) {
+	return file_tenure_v1_job_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *ControlJobResponse) GetHeader() *etcd.ResponseHeader {
+	if x != nil {
+		return x.Header
+	}
+	return nil
+}
+
+func (x *ControlJobResponse) GetSchedule() *JobScheduleStatus {
+	if x != nil {
+		return x.Schedule
+	}
+	return nil
+}
+
+// A slot that is started again unless its latest attempt succeeds.
+type JobScheduleRecord_Retry struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Slot     int64                  `protobuf:"varint,1,opt,name=slot,proto3" json:"slot,omitempty"`
+	Attempts int64                  `protobuf:"varint,2,opt,name=attempts,proto3" json:"attempts,omitempty"`
+	// The token of the latest attempt.
+	Token         int64 `protobuf:"varint,3,opt,name=token,proto3" json:"token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *JobScheduleRecord_Retry) Reset() {
+	*x = JobScheduleRecord_Retry{}
+	mi := &file_tenure_v1_job_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JobScheduleRecord_Retry) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JobScheduleRecord_Retry) ProtoMessage() {}
+
+func (x *JobScheduleRecord_Retry) ProtoReflect() protoreflect.Message {
+	mi := &file_tenure_v1_job_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JobScheduleRecord_Retry.ProtoReflect.Descriptor instead.
+func (*JobScheduleRecord_Retry) Descriptor() ([]byte, []int) {
+	return file_tenure_v1_job_proto_rawDescGZIP(), []int{6, 0}
+}
+
+func (x *JobScheduleRecord_Retry) GetSlot() int64 {
+	if x != nil {
+		return x.Slot
+	}
+	return 0
+}
+
+func (x *JobScheduleRecord_Retry) GetAttempts() int64 {
+	if x != nil {
+		return x.Attempts
+	}
+	return 0
+}
+
+func (x *JobScheduleRecord_Retry) GetToken() int64 {
+	if x != nil {
+		return x.Token
+	}
+	return 0
+}
+
 var File_tenure_v1_job_proto protoreflect.FileDescriptor
 
 const file_tenure_v1_job_proto_rawDesc = "" +
 	"\n" +
-	"\x13tenure/v1/job.proto\x12\x17tenure.client.tenure.v1\x1a\x11etcd/header.proto\"\xd6\x01\n" +
+	"\x13tenure/v1/job.proto\x12\x17tenure.client.tenure.v1\x1a\x11etcd/header.proto\"\xea\x01\n" +
 	"\n" +
 	"JobTrigger\x12\x17\n" +
 	"\aunix_ms\x18\x01 \x01(\x03R\x06unixMs\x12\x19\n" +
@@ -928,9 +2339,89 @@ const file_tenure_v1_job_proto_rawDesc = "" +
 	"\ttime_zone\x18\x03 \x01(\tR\btimeZone\x12\x17\n" +
 	"\x04slot\x18\x04 \x01(\x03H\x00R\x04slot\x88\x01\x01\x12\x14\n" +
 	"\x05retry\x18\x05 \x01(\bR\x05retry\x12+\n" +
-	"\x0foverdue_after_s\x18\x06 \x01(\x03H\x01R\roverdueAfterS\x88\x01\x01B\a\n" +
+	"\x0foverdue_after_s\x18\x06 \x01(\x03H\x01R\roverdueAfterS\x88\x01\x01\x12\x12\n" +
+	"\x04cron\x18\a \x01(\tR\x04cronB\a\n" +
 	"\x05_slotB\x12\n" +
-	"\x10_overdue_after_s\"\xad\x06\n" +
+	"\x10_overdue_after_s\"~\n" +
+	"\vJobSchedule\x12\x12\n" +
+	"\x04cron\x18\x01 \x01(\tR\x04cron\x12\x1b\n" +
+	"\ttime_zone\x18\x02 \x01(\tR\btimeZone\x12$\n" +
+	"\x0estart_within_s\x18\x03 \x01(\x03R\fstartWithinS\x12\x18\n" +
+	"\aretries\x18\x04 \x01(\rR\aretries\"\xf5\x01\n" +
+	"\x06JobGap\x12;\n" +
+	"\x05cause\x18\x01 \x01(\x0e2%.tenure.client.tenure.v1.JobGap.CauseR\x05cause\x12\x1d\n" +
+	"\n" +
+	"first_slot\x18\x02 \x01(\x03R\tfirstSlot\x12\x1b\n" +
+	"\tlast_slot\x18\x03 \x01(\x03R\blastSlot\x12\x14\n" +
+	"\x05count\x18\x04 \x01(\x03R\x05count\x12\x17\n" +
+	"\aunix_ms\x18\x05 \x01(\x03R\x06unixMs\"C\n" +
+	"\x05Cause\x12\x15\n" +
+	"\x11CAUSE_UNSPECIFIED\x10\x00\x12\n" +
+	"\n" +
+	"\x06MISSED\x10\x01\x12\n" +
+	"\n" +
+	"\x06PAUSED\x10\x02\x12\v\n" +
+	"\aUNKNOWN\x10\x03\"V\n" +
+	"\bJobPause\x12\"\n" +
+	"\rsince_unix_ms\x18\x01 \x01(\x03R\vsinceUnixMs\x12\x0e\n" +
+	"\x02by\x18\x02 \x01(\tR\x02by\x12\x16\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reason\"\\\n" +
+	"\fJobManualRun\x12*\n" +
+	"\x11requested_unix_ms\x18\x01 \x01(\x03R\x0frequestedUnixMs\x12\x17\n" +
+	"\x04slot\x18\x02 \x01(\x03H\x00R\x04slot\x88\x01\x01B\a\n" +
+	"\x05_slot\"s\n" +
+	"\tJobRunner\x12\x12\n" +
+	"\x04host\x18\x01 \x01(\tR\x04host\x12\x10\n" +
+	"\x03pid\x18\x02 \x01(\x03R\x03pid\x12@\n" +
+	"\bschedule\x18\x03 \x01(\v2$.tenure.client.tenure.v1.JobScheduleR\bschedule\"\xd3\x05\n" +
+	"\x11JobScheduleRecord\x12@\n" +
+	"\bschedule\x18\x01 \x01(\v2$.tenure.client.tenure.v1.JobScheduleR\bschedule\x12(\n" +
+	"\x10declared_unix_ms\x18\x02 \x01(\x03R\x0edeclaredUnixMs\x12\x16\n" +
+	"\x06served\x18\x03 \x01(\bR\x06served\x12\x1d\n" +
+	"\n" +
+	"cluster_id\x18\x04 \x01(\x04R\tclusterId\x12\x18\n" +
+	"\asettled\x18\x05 \x01(\x03R\asettled\x12\x1c\n" +
+	"\trecovered\x18\x06 \x01(\x03R\trecovered\x12 \n" +
+	"\tkept_slot\x18\a \x01(\x03H\x00R\bkeptSlot\x88\x01\x01\x12\"\n" +
+	"\n" +
+	"kept_until\x18\b \x01(\x03H\x01R\tkeptUntil\x88\x01\x01\x12F\n" +
+	"\x05retry\x18\t \x01(\v20.tenure.client.tenure.v1.JobScheduleRecord.RetryR\x05retry\x127\n" +
+	"\x05pause\x18\n" +
+	" \x01(\v2!.tenure.client.tenure.v1.JobPauseR\x05pause\x12D\n" +
+	"\n" +
+	"manual_run\x18\v \x01(\v2%.tenure.client.tenure.v1.JobManualRunR\tmanualRun\x121\n" +
+	"\x03gap\x18\f \x01(\v2\x1f.tenure.client.tenure.v1.JobGapR\x03gap\x12\x18\n" +
+	"\aversion\x18\r \x01(\x03R\aversion\x12\x1d\n" +
+	"\n" +
+	"request_id\x18\x0e \x01(\tR\trequestId\x1aM\n" +
+	"\x05Retry\x12\x12\n" +
+	"\x04slot\x18\x01 \x01(\x03R\x04slot\x12\x1a\n" +
+	"\battempts\x18\x02 \x01(\x03R\battempts\x12\x14\n" +
+	"\x05token\x18\x03 \x01(\x03R\x05tokenB\f\n" +
+	"\n" +
+	"_kept_slotB\r\n" +
+	"\v_kept_until\"\x86\x05\n" +
+	"\x11JobScheduleStatus\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12@\n" +
+	"\bschedule\x18\x02 \x01(\v2$.tenure.client.tenure.v1.JobScheduleR\bschedule\x12\x1d\n" +
+	"\n" +
+	"next_slots\x18\x03 \x03(\x03R\tnextSlots\x12\x1d\n" +
+	"\n" +
+	"next_times\x18\x04 \x03(\tR\tnextTimes\x12<\n" +
+	"\arunners\x18\x05 \x03(\v2\".tenure.client.tenure.v1.JobRunnerR\arunners\x12!\n" +
+	"\frunner_count\x18\x06 \x01(\x03R\vrunnerCount\x12\x16\n" +
+	"\x06served\x18\a \x01(\bR\x06served\x127\n" +
+	"\x05pause\x18\b \x01(\v2!.tenure.client.tenure.v1.JobPauseR\x05pause\x12*\n" +
+	"\x0eunstarted_slot\x18\t \x01(\x03H\x00R\runstartedSlot\x88\x01\x01\x12\x18\n" +
+	"\aoverdue\x18\n" +
+	" \x01(\bR\aoverdue\x12D\n" +
+	"\n" +
+	"manual_run\x18\v \x01(\v2%.tenure.client.tenure.v1.JobManualRunR\tmanualRun\x121\n" +
+	"\x03gap\x18\f \x01(\v2\x1f.tenure.client.tenure.v1.JobGapR\x03gap\x12\x18\n" +
+	"\aversion\x18\r \x01(\x03R\aversion\x12+\n" +
+	"\x0foverdue_unix_ms\x18\x0e \x01(\x03H\x01R\roverdueUnixMs\x88\x01\x01B\x11\n" +
+	"\x0f_unstarted_slotB\x12\n" +
+	"\x10_overdue_unix_ms\"\xd9\x06\n" +
 	"\x06JobRun\x12;\n" +
 	"\x05state\x18\x01 \x01(\x0e2%.tenure.client.tenure.v1.JobRun.StateR\x05state\x12\x12\n" +
 	"\x04slot\x18\x02 \x01(\x03R\x04slot\x12\x19\n" +
@@ -949,7 +2440,9 @@ const file_tenure_v1_job_proto_rawDesc = "" +
 	"\x0foverdue_unix_ms\x18\x0e \x01(\x03H\x03R\roverdueUnixMs\x88\x01\x01\x12+\n" +
 	"\x0ftrigger_unix_ms\x18\x0f \x01(\x03H\x04R\rtriggerUnixMs\x88\x01\x01\x12+\n" +
 	"\x0foverdue_after_s\x18\x10 \x01(\x03H\x05R\roverdueAfterS\x88\x01\x01\x12'\n" +
-	"\x0ffollows_failure\x18\x11 \x01(\bR\x0efollowsFailure\"W\n" +
+	"\x0ffollows_failure\x18\x11 \x01(\bR\x0efollowsFailure\x12\x16\n" +
+	"\x06manual\x18\x12 \x01(\bR\x06manual\x12\x12\n" +
+	"\x04cron\x18\x13 \x01(\tR\x04cron\"W\n" +
 	"\x05State\x12\x15\n" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\v\n" +
 	"\aRUNNING\x10\x01\x12\r\n" +
@@ -963,28 +2456,48 @@ const file_tenure_v1_job_proto_rawDesc = "" +
 	"\x15_last_success_unix_msB\x12\n" +
 	"\x10_overdue_unix_msB\x12\n" +
 	"\x10_trigger_unix_msB\x12\n" +
-	"\x10_overdue_after_s\"d\n" +
+	"\x10_overdue_after_s\"\xc7\x01\n" +
+	"\x0fServeJobRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12@\n" +
+	"\bschedule\x18\x02 \x01(\v2$.tenure.client.tenure.v1.JobScheduleR\bschedule\x12\x1f\n" +
+	"\vdeclared_in\x18\x03 \x01(\x04R\n" +
+	"declaredIn\x12\x17\n" +
+	"\aunix_ms\x18\x04 \x01(\x03R\x06unixMs\x12\x12\n" +
+	"\x04host\x18\x05 \x01(\tR\x04host\x12\x10\n" +
+	"\x03pid\x18\x06 \x01(\x03R\x03pid\"\xde\x01\n" +
+	"\x10ServeJobResponse\x12B\n" +
+	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\x12\x1f\n" +
+	"\vdeclared_in\x18\x02 \x01(\x04R\n" +
+	"declaredIn\x127\n" +
+	"\x05offer\x18\x03 \x01(\v2!.tenure.client.tenure.v1.JobOfferR\x05offer\x12\x18\n" +
+	"\awarning\x18\x04 \x01(\tR\awarning\x12\x12\n" +
+	"\x04last\x18\x05 \x01(\bR\x04last\"#\n" +
+	"\bJobOffer\x12\x17\n" +
+	"\aunix_ms\x18\x01 \x01(\x03R\x06unixMs\"d\n" +
 	"\x0fCheckJobRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12=\n" +
-	"\atrigger\x18\x02 \x01(\v2#.tenure.client.tenure.v1.JobTriggerR\atrigger\"\xe3\x02\n" +
+	"\atrigger\x18\x02 \x01(\v2#.tenure.client.tenure.v1.JobTriggerR\atrigger\"\xfb\x02\n" +
 	"\x10CheckJobResponse\x12B\n" +
 	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\x12K\n" +
 	"\aoutcome\x18\x02 \x01(\x0e21.tenure.client.tenure.v1.CheckJobResponse.OutcomeR\aoutcome\x12\x12\n" +
 	"\x04slot\x18\x03 \x01(\x03R\x04slot\x12\x19\n" +
 	"\bslot_end\x18\x04 \x01(\x03R\aslotEnd\x121\n" +
 	"\x03run\x18\x05 \x01(\v2\x1f.tenure.client.tenure.v1.JobRunR\x03run\x12\x18\n" +
-	"\awarning\x18\x06 \x01(\tR\awarning\"B\n" +
+	"\awarning\x18\x06 \x01(\tR\awarning\x12\x16\n" +
+	"\x06paused\x18\a \x01(\bR\x06paused\"B\n" +
 	"\aOutcome\x12\x17\n" +
 	"\x13OUTCOME_UNSPECIFIED\x10\x00\x12\a\n" +
 	"\x03DUE\x10\x01\x12\v\n" +
 	"\aRUNNING\x10\x02\x12\b\n" +
-	"\x04DONE\x10\x03\"\xa0\x01\n" +
+	"\x04DONE\x10\x03\"\xf2\x01\n" +
 	"\x0fStartJobRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12=\n" +
 	"\atrigger\x18\x02 \x01(\v2#.tenure.client.tenure.v1.JobTriggerR\atrigger\x12\x14\n" +
 	"\x05token\x18\x03 \x01(\x03R\x05token\x12\x12\n" +
 	"\x04host\x18\x04 \x01(\tR\x04host\x12\x10\n" +
-	"\x03pid\x18\x05 \x01(\x03R\x03pid\"\xbd\x01\n" +
+	"\x03pid\x18\x05 \x01(\x03R\x03pid\x127\n" +
+	"\x05offer\x18\x06 \x01(\v2!.tenure.client.tenure.v1.JobOfferR\x05offer\x12\x17\n" +
+	"\aunix_ms\x18\a \x01(\x03R\x06unixMs\"\xbd\x01\n" +
 	"\x10StartJobResponse\x12B\n" +
 	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\x12\x18\n" +
 	"\astarted\x18\x02 \x01(\bR\astarted\x121\n" +
@@ -1002,10 +2515,37 @@ const file_tenure_v1_job_proto_rawDesc = "" +
 	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\x121\n" +
 	"\x03run\x18\x02 \x01(\v2\x1f.tenure.client.tenure.v1.JobRunR\x03run\"'\n" +
 	"\x11InspectJobRequest\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\"\x8b\x01\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\"\xd3\x01\n" +
 	"\x12InspectJobResponse\x12B\n" +
 	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\x121\n" +
-	"\x03run\x18\x02 \x01(\v2\x1f.tenure.client.tenure.v1.JobRunR\x03runb\x06proto3"
+	"\x03run\x18\x02 \x01(\v2\x1f.tenure.client.tenure.v1.JobRunR\x03run\x12F\n" +
+	"\bschedule\x18\x03 \x01(\v2*.tenure.client.tenure.v1.JobScheduleStatusR\bschedule\"G\n" +
+	"\x17ListJobSchedulesRequest\x12\x16\n" +
+	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x14\n" +
+	"\x05after\x18\x02 \x01(\tR\x05after\"\xbc\x01\n" +
+	"\x18ListJobSchedulesResponse\x12B\n" +
+	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\x12H\n" +
+	"\tschedules\x18\x02 \x03(\v2*.tenure.client.tenure.v1.JobScheduleStatusR\tschedules\x12\x12\n" +
+	"\x04next\x18\x03 \x01(\tR\x04next\"G\n" +
+	"\fJobCondition\x12\x18\n" +
+	"\aversion\x18\x01 \x01(\x03R\aversion\x12\x1d\n" +
+	"\n" +
+	"request_id\x18\x02 \x01(\tR\trequestId\"\xa7\x01\n" +
+	"\x11TriggerJobRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12C\n" +
+	"\tcondition\x18\x02 \x01(\v2%.tenure.client.tenure.v1.JobConditionR\tcondition\x12\x17\n" +
+	"\x04slot\x18\x03 \x01(\x03H\x00R\x04slot\x88\x01\x01\x12\x17\n" +
+	"\ais_date\x18\x04 \x01(\bR\x06isDateB\a\n" +
+	"\x05_slot\"\xaa\x01\n" +
+	"\x0fPauseJobRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12C\n" +
+	"\tcondition\x18\x02 \x01(\v2%.tenure.client.tenure.v1.JobConditionR\tcondition\x12\x16\n" +
+	"\x06paused\x18\x03 \x01(\bR\x06paused\x12\x0e\n" +
+	"\x02by\x18\x04 \x01(\tR\x02by\x12\x16\n" +
+	"\x06reason\x18\x05 \x01(\tR\x06reason\"\xa0\x01\n" +
+	"\x12ControlJobResponse\x12B\n" +
+	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\x12F\n" +
+	"\bschedule\x18\x02 \x01(\v2*.tenure.client.tenure.v1.JobScheduleStatusR\bscheduleb\x06proto3"
 
 var (
 	file_tenure_v1_job_proto_rawDescOnce sync.Once
@@ -1019,41 +2559,82 @@ func file_tenure_v1_job_proto_rawDescGZIP() []byte {
 	return file_tenure_v1_job_proto_rawDescData
 }
 
-var file_tenure_v1_job_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_tenure_v1_job_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
+var file_tenure_v1_job_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
+var file_tenure_v1_job_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
 var file_tenure_v1_job_proto_goTypes = []any{
-	(JobRun_State)(0),             // 0: tenure.client.tenure.v1.JobRun.State
-	(CheckJobResponse_Outcome)(0), // 1: tenure.client.tenure.v1.CheckJobResponse.Outcome
-	(*JobTrigger)(nil),            // 2: tenure.client.tenure.v1.JobTrigger
-	(*JobRun)(nil),                // 3: tenure.client.tenure.v1.JobRun
-	(*CheckJobRequest)(nil),       // 4: tenure.client.tenure.v1.CheckJobRequest
-	(*CheckJobResponse)(nil),      // 5: tenure.client.tenure.v1.CheckJobResponse
-	(*StartJobRequest)(nil),       // 6: tenure.client.tenure.v1.StartJobRequest
-	(*StartJobResponse)(nil),      // 7: tenure.client.tenure.v1.StartJobResponse
-	(*FinishJobRequest)(nil),      // 8: tenure.client.tenure.v1.FinishJobRequest
-	(*FinishJobResponse)(nil),     // 9: tenure.client.tenure.v1.FinishJobResponse
-	(*InspectJobRequest)(nil),     // 10: tenure.client.tenure.v1.InspectJobRequest
-	(*InspectJobResponse)(nil),    // 11: tenure.client.tenure.v1.InspectJobResponse
-	(*etcd.ResponseHeader)(nil),   // 12: tenure.client.etcdserverpb.ResponseHeader
+	(JobGap_Cause)(0),                // 0: tenure.client.tenure.v1.JobGap.Cause
+	(JobRun_State)(0),                // 1: tenure.client.tenure.v1.JobRun.State
+	(CheckJobResponse_Outcome)(0),    // 2: tenure.client.tenure.v1.CheckJobResponse.Outcome
+	(*JobTrigger)(nil),               // 3: tenure.client.tenure.v1.JobTrigger
+	(*JobSchedule)(nil),              // 4: tenure.client.tenure.v1.JobSchedule
+	(*JobGap)(nil),                   // 5: tenure.client.tenure.v1.JobGap
+	(*JobPause)(nil),                 // 6: tenure.client.tenure.v1.JobPause
+	(*JobManualRun)(nil),             // 7: tenure.client.tenure.v1.JobManualRun
+	(*JobRunner)(nil),                // 8: tenure.client.tenure.v1.JobRunner
+	(*JobScheduleRecord)(nil),        // 9: tenure.client.tenure.v1.JobScheduleRecord
+	(*JobScheduleStatus)(nil),        // 10: tenure.client.tenure.v1.JobScheduleStatus
+	(*JobRun)(nil),                   // 11: tenure.client.tenure.v1.JobRun
+	(*ServeJobRequest)(nil),          // 12: tenure.client.tenure.v1.ServeJobRequest
+	(*ServeJobResponse)(nil),         // 13: tenure.client.tenure.v1.ServeJobResponse
+	(*JobOffer)(nil),                 // 14: tenure.client.tenure.v1.JobOffer
+	(*CheckJobRequest)(nil),          // 15: tenure.client.tenure.v1.CheckJobRequest
+	(*CheckJobResponse)(nil),         // 16: tenure.client.tenure.v1.CheckJobResponse
+	(*StartJobRequest)(nil),          // 17: tenure.client.tenure.v1.StartJobRequest
+	(*StartJobResponse)(nil),         // 18: tenure.client.tenure.v1.StartJobResponse
+	(*FinishJobRequest)(nil),         // 19: tenure.client.tenure.v1.FinishJobRequest
+	(*FinishJobResponse)(nil),        // 20: tenure.client.tenure.v1.FinishJobResponse
+	(*InspectJobRequest)(nil),        // 21: tenure.client.tenure.v1.InspectJobRequest
+	(*InspectJobResponse)(nil),       // 22: tenure.client.tenure.v1.InspectJobResponse
+	(*ListJobSchedulesRequest)(nil),  // 23: tenure.client.tenure.v1.ListJobSchedulesRequest
+	(*ListJobSchedulesResponse)(nil), // 24: tenure.client.tenure.v1.ListJobSchedulesResponse
+	(*JobCondition)(nil),             // 25: tenure.client.tenure.v1.JobCondition
+	(*TriggerJobRequest)(nil),        // 26: tenure.client.tenure.v1.TriggerJobRequest
+	(*PauseJobRequest)(nil),          // 27: tenure.client.tenure.v1.PauseJobRequest
+	(*ControlJobResponse)(nil),       // 28: tenure.client.tenure.v1.ControlJobResponse
+	(*JobScheduleRecord_Retry)(nil),  // 29: tenure.client.tenure.v1.JobScheduleRecord.Retry
+	(*etcd.ResponseHeader)(nil),      // 30: tenure.client.etcdserverpb.ResponseHeader
 }
 var file_tenure_v1_job_proto_depIdxs = []int32{
-	0,  // 0: tenure.client.tenure.v1.JobRun.state:type_name -> tenure.client.tenure.v1.JobRun.State
-	2,  // 1: tenure.client.tenure.v1.CheckJobRequest.trigger:type_name -> tenure.client.tenure.v1.JobTrigger
-	12, // 2: tenure.client.tenure.v1.CheckJobResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	1,  // 3: tenure.client.tenure.v1.CheckJobResponse.outcome:type_name -> tenure.client.tenure.v1.CheckJobResponse.Outcome
-	3,  // 4: tenure.client.tenure.v1.CheckJobResponse.run:type_name -> tenure.client.tenure.v1.JobRun
-	2,  // 5: tenure.client.tenure.v1.StartJobRequest.trigger:type_name -> tenure.client.tenure.v1.JobTrigger
-	12, // 6: tenure.client.tenure.v1.StartJobResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	3,  // 7: tenure.client.tenure.v1.StartJobResponse.run:type_name -> tenure.client.tenure.v1.JobRun
-	12, // 8: tenure.client.tenure.v1.FinishJobResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	3,  // 9: tenure.client.tenure.v1.FinishJobResponse.run:type_name -> tenure.client.tenure.v1.JobRun
-	12, // 10: tenure.client.tenure.v1.InspectJobResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	3,  // 11: tenure.client.tenure.v1.InspectJobResponse.run:type_name -> tenure.client.tenure.v1.JobRun
-	12, // [12:12] is the sub-list for method output_type
-	12, // [12:12] is the sub-list for method input_type
-	12, // [12:12] is the sub-list for extension type_name
-	12, // [12:12] is the sub-list for extension extendee
-	0,  // [0:12] is the sub-list for field type_name
+	0,  // 0: tenure.client.tenure.v1.JobGap.cause:type_name -> tenure.client.tenure.v1.JobGap.Cause
+	4,  // 1: tenure.client.tenure.v1.JobRunner.schedule:type_name -> tenure.client.tenure.v1.JobSchedule
+	4,  // 2: tenure.client.tenure.v1.JobScheduleRecord.schedule:type_name -> tenure.client.tenure.v1.JobSchedule
+	29, // 3: tenure.client.tenure.v1.JobScheduleRecord.retry:type_name -> tenure.client.tenure.v1.JobScheduleRecord.Retry
+	6,  // 4: tenure.client.tenure.v1.JobScheduleRecord.pause:type_name -> tenure.client.tenure.v1.JobPause
+	7,  // 5: tenure.client.tenure.v1.JobScheduleRecord.manual_run:type_name -> tenure.client.tenure.v1.JobManualRun
+	5,  // 6: tenure.client.tenure.v1.JobScheduleRecord.gap:type_name -> tenure.client.tenure.v1.JobGap
+	4,  // 7: tenure.client.tenure.v1.JobScheduleStatus.schedule:type_name -> tenure.client.tenure.v1.JobSchedule
+	8,  // 8: tenure.client.tenure.v1.JobScheduleStatus.runners:type_name -> tenure.client.tenure.v1.JobRunner
+	6,  // 9: tenure.client.tenure.v1.JobScheduleStatus.pause:type_name -> tenure.client.tenure.v1.JobPause
+	7,  // 10: tenure.client.tenure.v1.JobScheduleStatus.manual_run:type_name -> tenure.client.tenure.v1.JobManualRun
+	5,  // 11: tenure.client.tenure.v1.JobScheduleStatus.gap:type_name -> tenure.client.tenure.v1.JobGap
+	1,  // 12: tenure.client.tenure.v1.JobRun.state:type_name -> tenure.client.tenure.v1.JobRun.State
+	4,  // 13: tenure.client.tenure.v1.ServeJobRequest.schedule:type_name -> tenure.client.tenure.v1.JobSchedule
+	30, // 14: tenure.client.tenure.v1.ServeJobResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	14, // 15: tenure.client.tenure.v1.ServeJobResponse.offer:type_name -> tenure.client.tenure.v1.JobOffer
+	3,  // 16: tenure.client.tenure.v1.CheckJobRequest.trigger:type_name -> tenure.client.tenure.v1.JobTrigger
+	30, // 17: tenure.client.tenure.v1.CheckJobResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	2,  // 18: tenure.client.tenure.v1.CheckJobResponse.outcome:type_name -> tenure.client.tenure.v1.CheckJobResponse.Outcome
+	11, // 19: tenure.client.tenure.v1.CheckJobResponse.run:type_name -> tenure.client.tenure.v1.JobRun
+	3,  // 20: tenure.client.tenure.v1.StartJobRequest.trigger:type_name -> tenure.client.tenure.v1.JobTrigger
+	14, // 21: tenure.client.tenure.v1.StartJobRequest.offer:type_name -> tenure.client.tenure.v1.JobOffer
+	30, // 22: tenure.client.tenure.v1.StartJobResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	11, // 23: tenure.client.tenure.v1.StartJobResponse.run:type_name -> tenure.client.tenure.v1.JobRun
+	30, // 24: tenure.client.tenure.v1.FinishJobResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	11, // 25: tenure.client.tenure.v1.FinishJobResponse.run:type_name -> tenure.client.tenure.v1.JobRun
+	30, // 26: tenure.client.tenure.v1.InspectJobResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	11, // 27: tenure.client.tenure.v1.InspectJobResponse.run:type_name -> tenure.client.tenure.v1.JobRun
+	10, // 28: tenure.client.tenure.v1.InspectJobResponse.schedule:type_name -> tenure.client.tenure.v1.JobScheduleStatus
+	30, // 29: tenure.client.tenure.v1.ListJobSchedulesResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	10, // 30: tenure.client.tenure.v1.ListJobSchedulesResponse.schedules:type_name -> tenure.client.tenure.v1.JobScheduleStatus
+	25, // 31: tenure.client.tenure.v1.TriggerJobRequest.condition:type_name -> tenure.client.tenure.v1.JobCondition
+	25, // 32: tenure.client.tenure.v1.PauseJobRequest.condition:type_name -> tenure.client.tenure.v1.JobCondition
+	30, // 33: tenure.client.tenure.v1.ControlJobResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	10, // 34: tenure.client.tenure.v1.ControlJobResponse.schedule:type_name -> tenure.client.tenure.v1.JobScheduleStatus
+	35, // [35:35] is the sub-list for method output_type
+	35, // [35:35] is the sub-list for method input_type
+	35, // [35:35] is the sub-list for extension type_name
+	35, // [35:35] is the sub-list for extension extendee
+	0,  // [0:35] is the sub-list for field type_name
 }
 
 func init() { file_tenure_v1_job_proto_init() }
@@ -1062,15 +2643,19 @@ func file_tenure_v1_job_proto_init() {
 		return
 	}
 	file_tenure_v1_job_proto_msgTypes[0].OneofWrappers = []any{}
-	file_tenure_v1_job_proto_msgTypes[1].OneofWrappers = []any{}
+	file_tenure_v1_job_proto_msgTypes[4].OneofWrappers = []any{}
 	file_tenure_v1_job_proto_msgTypes[6].OneofWrappers = []any{}
+	file_tenure_v1_job_proto_msgTypes[7].OneofWrappers = []any{}
+	file_tenure_v1_job_proto_msgTypes[8].OneofWrappers = []any{}
+	file_tenure_v1_job_proto_msgTypes[16].OneofWrappers = []any{}
+	file_tenure_v1_job_proto_msgTypes[23].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tenure_v1_job_proto_rawDesc), len(file_tenure_v1_job_proto_rawDesc)),
-			NumEnums:      2,
-			NumMessages:   10,
+			NumEnums:      3,
+			NumMessages:   27,
 			NumExtensions: 0,
 			NumServices:   0,
 		},
