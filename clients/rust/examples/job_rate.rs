@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tenure_client::{Client, RunnerEvent, Schedule};
-use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use tokio::sync::mpsc::{Sender, channel};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
@@ -38,7 +38,7 @@ async fn main() -> Result<()> {
     let clients =
         (0..CLIENTS).map(|_| Client::connect(endpoints)).collect::<std::result::Result<Vec<_>, _>>()?;
 
-    let (sender, mut events) = unbounded_channel();
+    let (sender, mut events) = channel(jobs * RUNNERS_PER_JOB + 1);
     let start_runners = |job: usize, cron: &str| {
         for runner in 0..RUNNERS_PER_JOB {
             let client = &clients[(job + runner * CLIENTS / RUNNERS_PER_JOB) % CLIENTS];
@@ -84,14 +84,14 @@ async fn main() -> Result<()> {
     Ok(())
 }
 
-async fn serve(schedule: Schedule, job: usize, events: UnboundedSender<Event>) -> Result<()> {
+async fn serve(schedule: Schedule, job: usize, events: Sender<Event>) -> Result<()> {
     let mut runner = schedule.runner()?;
     loop {
         match runner.next().await? {
-            RunnerEvent::Declared => events.send(Event::Declared)?,
+            RunnerEvent::Declared => events.send(Event::Declared).await?,
             RunnerEvent::Started(started) => {
                 let slot = Duration::from_secs(started.record().slot.unsigned_abs());
-                events.send(Event::Started(job, now().saturating_sub(slot)))?;
+                events.send(Event::Started(job, now().saturating_sub(slot))).await?;
                 started.record_exit_code(0).await?;
                 started.release().await?;
             }

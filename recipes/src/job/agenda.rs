@@ -179,7 +179,7 @@ impl Agenda {
         }
 
         let retried = self.stored.retry.filter(|retry| retry.slot == run.slot).map(|retry| retry.attempts);
-        let repeated = last.filter(|last| last.slot == run.slot).map(|last| last.attempt);
+        let repeated = last.filter(|last| is_manual && last.slot == run.slot).map(|last| last.attempt);
         run.attempt = retried.or(repeated).unwrap_or(0).saturating_add(1);
         self.take(run.slot, &run);
         if !is_manual && self.schedule().retries > 0 {

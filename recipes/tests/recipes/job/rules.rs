@@ -30,7 +30,7 @@ fn slot_of(trigger: &Value) -> Slot {
         time_zone: trigger["time_zone"].as_str().unwrap_or_default().to_owned(),
         slot: trigger["slot"].as_i64(),
         retry: trigger["retry"] == true,
-        overdue_after_s: None,
+        ..JobTrigger::default()
     };
     Slot::of(&trigger).unwrap()
 }
