@@ -4,6 +4,8 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 
 import com.google.errorprone.annotations.FormatMethod;
 import java.time.Duration;
+import java.time.ZoneId;
+import java.time.ZoneOffset;
 import java.util.HashMap;
 import java.util.Locale;
 import java.util.Map;
@@ -84,6 +86,16 @@ final class Arguments {
         max,
         duration);
     return seconds;
+  }
+
+  /** Returns the IANA name of a time zone, or an empty string for UTC. */
+  static String zoneName(ZoneId zone) {
+    boolean isUtc = zone.normalized().equals(ZoneOffset.UTC);
+    require(
+        isUtc || ZoneId.getAvailableZoneIds().contains(zone.getId()),
+        "the time zone must have a name such as Europe/London, got %s",
+        zone);
+    return isUtc ? "" : zone.getId();
   }
 
   static long ttl(Duration ttl) {

@@ -17,6 +17,9 @@ final class Call {
   /** The call may wait for a grant, so its duration says nothing about the member. */
   boolean mayWait;
 
+  /** An older member lacks the method, so HTTP status 404 is a refusal and not an outage. */
+  boolean mayBeUnknown;
+
   /** The time just before the successful attempt was sent, or else the last one. */
   double sentAt;
 

@@ -8,8 +8,10 @@ import org.jspecify.annotations.Nullable;
 /** The failure of one attempt, with the next step that it calls for. Applications never see it. */
 final class Fault extends RuntimeException {
   private static final long serialVersionUID = 1;
+  static final int INVALID_ARGUMENT = 3;
   private static final int PERMISSION_DENIED = 7;
-  private static final int UNAUTHENTICATED = 16;
+  static final int UNIMPLEMENTED = 12;
+  static final int UNAUTHENTICATED = 16;
 
   /** CANCELLED, UNKNOWN, DEADLINE_EXCEEDED, ABORTED, INTERNAL and UNAVAILABLE. */
   private static final Set<Long> CODES_INTERRUPTED = Set.of(1L, 2L, 4L, 10L, 13L, 14L);
@@ -43,6 +45,7 @@ final class Fault extends RuntimeException {
   transient @Nullable OtherCluster otherCluster;
 
   private boolean isDenial;
+  private long code;
 
   Fault(Kind kind, boolean mayBeExecuted, String text) {
     this(kind, mayBeExecuted, text, "");
@@ -57,7 +60,9 @@ final class Fault extends RuntimeException {
   }
 
   static Fault ofError(Json error, Json headers) {
-    return classify(error, headers).deniedIf(codeOf(error) == PERMISSION_DENIED);
+    return classify(error, headers)
+        .withCode(codeOf(error))
+        .deniedIf(codeOf(error) == PERMISSION_DENIED);
   }
 
   /** Classifies a gRPC status by its hints, or else by the fallback for proxies and etcd. */
@@ -111,9 +116,15 @@ final class Fault extends RuntimeException {
     return this;
   }
 
+  /** Sets {@link RefusedException#code}, and returns this fault. */
+  Fault withCode(long grpcCode) {
+    code = grpcCode;
+    return this;
+  }
+
   RefusedException refusal() {
     return reason.equals("STALE_TOKEN")
         ? new StaleException(text)
-        : new RefusedException(text, reason, isDenial);
+        : new RefusedException(text, reason, isDenial, code);
   }
 }

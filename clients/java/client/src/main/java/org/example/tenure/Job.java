@@ -3,7 +3,6 @@ package org.example.tenure;
 import java.time.Duration;
 import java.time.Instant;
 import java.time.ZoneId;
-import java.time.ZoneOffset;
 import java.util.Objects;
 import java.util.Optional;
 
@@ -14,8 +13,19 @@ public final class Job {
 
   private static final double RECORD_SECONDS_MAX = 30;
 
-  /** A start of a job. The first attempt in a slot is 1. */
-  public record Run(Instant slot, long attempt) {}
+  /**
+   * A start of a job.
+   *
+   * @param attempt 1 for the first start of the slot
+   * @param manual whether the run was requested with {@code tenure job trigger}
+   * @param cron the crontab expression under which the run was started, or an empty string
+   */
+  public record Run(Instant slot, long attempt, boolean manual, String cron) {
+    /** Creates a run that is not manual and has no expression. */
+    public Run(Instant slot, long attempt) {
+      this(slot, attempt, false, "");
+    }
+  }
 
   /**
    * The code of a job. Returning records a success, so it must wait for its futures. A job that a
@@ -26,8 +36,8 @@ public final class Job {
     void run(Held held, Run run) throws E, InterruptedException;
   }
 
-  private final Holder holder;
-  private final Claim claim;
+  final Holder holder;
+  final Claim claim;
   private final double waitSeconds;
   private final Json trigger;
 
@@ -39,15 +49,10 @@ public final class Job {
     this.trigger = trigger;
   }
 
-  /** Aligns periods to an IANA time zone instead of UTC. */
+  /** Reads the period or the expression in an IANA time zone instead of UTC. */
   @CheckReturnValue
   public Job timeZone(ZoneId zone) {
-    boolean isUtc = zone.normalized().equals(ZoneOffset.UTC);
-    Arguments.require(
-        isUtc || ZoneId.getAvailableZoneIds().contains(zone.getId()),
-        "the time zone must have a name such as Europe/London, got %s",
-        zone);
-    return with("time_zone", isUtc ? "" : zone.getId());
+    return with("time_zone", Arguments.zoneName(zone));
   }
 
   /** Starts a slot again if its run has failed or was interrupted. */
@@ -65,9 +70,10 @@ public final class Job {
 
   /**
    * Runs the body as {@link Lock#run} does if the slot is due, and records the result. Waits for
-   * the lock until its wait limit or else the end of the period, and for at least 3 s.
+   * the lock until its wait limit or else the end of the slot, and for at least 3 s. Without a wait
+   * limit, outlasts an outage at the call: for up to the period, or else without a limit.
    *
-   * @return false if another caller has started the slot
+   * @return false if another caller has started the slot, or the job is paused
    * @throws BusyException if the slot is still due when the wait ends
    */
   public <E extends Exception> boolean run(Body<E> body) throws E, InterruptedException {
@@ -89,14 +95,25 @@ public final class Job {
         && holder.<Boolean, E>run(grant.get(), held -> start(held, request, body));
   }
 
+  /** Runs the work that was offered to a runner, if the lock is free and the work is still due. */
+  <E extends Exception> void runOffer(Json offer, Body<E> body) throws E, InterruptedException {
+    Optional<Held> grant = new Waiter(holder, claim, 0).tryInterruptibly();
+    if (grant.isPresent()) {
+      Json request =
+          Json.of("name", claim.name())
+              .with("offer", offer)
+              .with("unix_ms", System.currentTimeMillis());
+      holder.<Boolean, E>run(grant.get(), held -> start(held, request, body));
+    }
+  }
+
   private Optional<Held> acquireIfDue(Json request, long unixMillis) throws InterruptedException {
     double start = Clock.now();
     boolean isLimited = waitSeconds != Clock.NEVER;
-    Json state =
-        check(
-            request,
-            Limit.after(
-                isLimited ? Math.max(waitSeconds, WAIT_SECONDS_MIN) + 2 : holder.cluster.timeout));
+    // Until the server has named the end of the slot, a whole period stands in for it.
+    long period = trigger.number("period_s");
+    double patience = isLimited || period == 0 ? waitSeconds : (double) period;
+    Json state = checkDespiteOutage(request, Math.max(patience, WAIT_SECONDS_MIN) + 2);
     if (state.text("outcome").equals("DONE")) {
       return Optional.empty();
     }
@@ -113,6 +130,32 @@ public final class Job {
           "job " + claim.name() + " is due, but its lock was not granted in time");
     }
     return grant;
+  }
+
+  /** Repeats a check for up to so many seconds. A shutdown ends it like a wait for the lock. */
+  private Json checkDespiteOutage(Json request, double seconds) {
+    Thread thread = Thread.currentThread();
+    double askedAt = Clock.now();
+    Limit admission = Limit.until(() -> !holder.admits(claim, thread, askedAt));
+    Limit limit = admission.atMost(seconds).interruptibly();
+    Backoff backoff = new Backoff();
+
+    while (true) {
+      try {
+        return check(request, limit.atMost(holder.cluster.timeout));
+      } catch (TenureException e) {
+        if (holder.cluster.isOutage(e) && !limit.isReached()) {
+          Log.warning("retrying the check of job " + claim.name() + ": " + e.getMessage());
+          backoff.pause(limit);
+        }
+        if (admission.isReached()) {
+          throw new IllegalStateException(Cluster.CLOSED, e);
+        }
+        if (!holder.cluster.isOutage(e) || limit.isReached()) {
+          throw e;
+        }
+      }
+    }
   }
 
   private boolean isDone(Json request, Limit limit) {
@@ -140,7 +183,8 @@ public final class Job {
     Json result = Json.of("name", claim.name()).with("token", held.token());
     try {
       held.acquisition.checkNotLost();
-      body.run(held, new Run(Instant.ofEpochSecond(run.number("slot")), run.number("attempt")));
+      Instant slot = Instant.ofEpochSecond(run.number("slot"));
+      body.run(held, new Run(slot, run.number("attempt"), run.flag("manual"), run.text("cron")));
 
       // Code that obeys an interrupt may restore the flag, so any request to stop counts as heard.
       held.acquisition.checkEnclosingTerms();
@@ -168,10 +212,14 @@ public final class Job {
 
   private Json send(Call call, Limit limit) {
     Json response = holder.cluster.send(call, limit);
+    logWarning(response);
+    return response;
+  }
+
+  static void logWarning(Json response) {
     if (!response.text("warning").isEmpty()) {
       Log.warning(response.text("warning"));
     }
-    return response;
   }
 
   private Job with(String field, Object value) {

@@ -122,6 +122,25 @@ public final class Lock {
     return holder.<T, E>run(acquire(), held -> awaitIfFuture(held, computation.call(held)));
   }
 
+  /**
+   * Returns a job that runs at the times of a crontab expression, such as {@code 30 6 * * mon-fri}.
+   * With six fields, the first is the second. {@link #waitAtMost} has no effect on it.
+   */
+  @CheckReturnValue
+  public Schedule schedule(String cron) {
+    return new Schedule(oncePerCron(cron), Json.of("cron", cron));
+  }
+
+  /**
+   * Returns a job that an outside scheduler starts at the times of this crontab expression. A call
+   * belongs to the latest of those times, so a late one never takes the next slot.
+   */
+  @CheckReturnValue
+  public Job oncePerCron(String cron) {
+    Arguments.require(!cron.isBlank(), "the crontab expression must not be empty");
+    return new Job(holder, claim, waitSeconds, Json.of("cron", cron));
+  }
+
   /** Returns a job that starts at most once per period, which must be a whole number of seconds. */
   @CheckReturnValue
   public Job oncePer(Duration period) {
@@ -134,6 +153,7 @@ public final class Lock {
   /**
    * Returns a job that starts at most once for the second in which it was scheduled. The slot is
    * not rounded, and must be the same on all hosts. For the current time, use {@link #oncePer}.
+   * Such a job is monitored only if it has {@link Job#overdueAfter}.
    */
   @CheckReturnValue
   public Job once(Instant slot) {

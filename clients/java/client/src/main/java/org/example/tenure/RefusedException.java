@@ -9,12 +9,16 @@ public class RefusedException extends TenureException {
   /** A permission is missing, or a login was refused although an earlier one has succeeded. */
   final boolean isDenial;
 
+  /** The gRPC code, which is UNAUTHENTICATED for every refused login, or 0 if there is none. */
+  final long code;
+
   public RefusedException(String message, String reason) {
-    this(message, reason, false);
+    this(message, reason, false, 0);
   }
 
-  RefusedException(String message, String reason, boolean isDenial) {
+  RefusedException(String message, String reason, boolean isDenial, long code) {
     super(message);
+    this.code = code;
     this.isDenial = isDenial;
     this.reason = reason;
   }
@@ -22,6 +26,10 @@ public class RefusedException extends TenureException {
   /** Returns the server's reason, such as {@code QUOTA}, or an empty string. */
   public String reason() {
     return reason;
+  }
+
+  boolean isUnauthorized() {
+    return isDenial || code == Fault.UNAUTHENTICATED;
   }
 
   /** Returns whether the cause lies in the cluster, where it may pass without this client. */

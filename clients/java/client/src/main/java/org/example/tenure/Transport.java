@@ -49,7 +49,8 @@ final class Transport {
     } catch (Fault fault) {
       if (fault.kind == Fault.Kind.LOGIN) {
         if (credentials == null) {
-          throw new Fault(Fault.Kind.NEVER, false, fault.text + "; set a user", fault.reason);
+          throw new Fault(Fault.Kind.NEVER, false, fault.text + "; set a user", fault.reason)
+              .withCode(Fault.UNAUTHENTICATED);
         }
         timeline.token.compareAndSet(token, "");
       }
@@ -113,7 +114,7 @@ final class Transport {
         Fault.Kind kind = fault.kind == Fault.Kind.LOGIN ? Fault.Kind.NEVER : fault.kind;
         Fault unsent = new Fault(kind, false, fault.text, fault.reason).deniedIf(hasLoggedIn);
         unsent.otherCluster = fault.otherCluster;
-        throw unsent;
+        throw unsent.withCode(Fault.UNAUTHENTICATED);
       }
       // This is refused once authentication is enabled, which leads to a login.
       token = "authentication-disabled";
@@ -152,6 +153,9 @@ final class Transport {
 
       String body = response.readBody();
       isReusable = response.allowsReuse();
+      if (call.mayBeUnknown && response.status == 404) {
+        throw Fault.ofPage(response.status, body).withCode(Fault.UNIMPLEMENTED);
+      }
       return decode(response, body, timeline, token);
     } catch (IOException e) {
       if (connection.isRejection(e)) {
