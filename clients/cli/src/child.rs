@@ -188,7 +188,7 @@ fn supervisor_command(job: &Job, has_own_group: bool) -> Result<Command, Failure
     if job.held.is_some() {
         command.arg("--await-deadline");
     }
-    command.arg("--").args(&job.command);
+    command.arg("--").args(&job.command).envs(exec::file_limit_variable());
     Ok(command)
 }
 

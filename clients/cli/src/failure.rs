@@ -152,6 +152,10 @@ impl Failure {
         matches!(self.kind, Kind::NotAcquired)
     }
 
+    pub fn is_lost(&self) -> bool {
+        matches!(self.kind, Kind::Lost)
+    }
+
     pub fn is_unreachable(&self) -> bool {
         matches!(self.kind, Kind::Unreachable)
     }

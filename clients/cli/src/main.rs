@@ -4,6 +4,7 @@
 //! ```text
 //! commands     the subcommands, grouped as in `tenure --help`
 //! child        starts, supervises and stops the command of `lock`, `sem`, `elect` and `register`
+//! forwarder    passes TCP connections to the leader of an election
 //! connection   endpoints, certificates and credentials; why no member responds
 //! arguments    parsing, help, tips and docs/reference/cli.md
 //! output       text, JSON, warnings and progress bars
@@ -20,6 +21,7 @@ mod commands;
 mod connection;
 mod duration;
 mod failure;
+mod forwarder;
 mod labels;
 mod moment;
 mod output;
@@ -39,7 +41,7 @@ use crate::commands::backup::{migrate, snapshot};
 use crate::commands::chart_setup;
 use crate::commands::cluster::{alarm, compact, defrag, endpoint, init, local_cluster, member, move_leader};
 use crate::commands::diagnosis::{doctor, log};
-use crate::commands::elections::{elect, transfer};
+use crate::commands::elections::{elect, forward, transfer};
 use crate::commands::inspection::{history, ls, policy, retire, show, ui, watch, why};
 use crate::commands::keys::{del, get, lease, put, render, txn, undo};
 use crate::commands::locks::{break_lock, job, kill, lock, queue, sem};
@@ -95,6 +97,8 @@ enum PublicCommand {
     Job(job::JobCommand),
     /// Campaign in an election and run a command as the leader
     Elect(elect::Elect),
+    /// Pass TCP connections to the leader of an election
+    Forward(forward::Forward),
     /// Register a service instance, and optionally run its command
     Register(register::Register),
     /// List locks, jobs, elections, services or sessions
@@ -305,6 +309,7 @@ async fn run(subcommand: PublicCommand) -> Result<u8, Failure> {
         PublicCommand::Del(del) => del.run().await,
         PublicCommand::Undo(undo) => undo.run().await,
         PublicCommand::Txn(txn) => txn.run().await,
+        PublicCommand::Forward(forward) => forward.run().await,
         PublicCommand::Lease(lease) => lease.run().await,
         PublicCommand::Member(member) => member.run().await,
         PublicCommand::Endpoint(endpoint) => endpoint.run().await,

@@ -127,6 +127,16 @@ impl Agenda {
         following.into_iter().chain(self.deadline(slot)).min().map(|unix_s| unix_s.saturating_mul(1_000))
     }
 
+    /// Returns whether a slot far in the future has been used up, which only wrong clocks can cause.
+    pub fn is_ahead(&self, unix_ms: i64) -> bool {
+        self.stored.settled - unix_ms / 1_000 > SKEW_MIN_S
+    }
+
+    /// Returns whether the pause comes from recovered data, after which the job may have been resumed.
+    pub fn has_recovered_pause(&self) -> bool {
+        self.stored.pause.as_ref().is_some_and(|pause| pause.since_unix_ms / 1_000 < self.stored.recovered)
+    }
+
     /// Returns the time from which a manual run that has not started is late.
     pub fn manual_run_late_unix_ms(&self) -> Option<i64> {
         Some(self.stored.manual_run?.requested_unix_ms + SERVED_GRACE_S * 1_000)
@@ -227,6 +237,7 @@ impl Agenda {
         match (self.stored.pause.is_some(), pause.is_some()) {
             (false, true) => drop(self.settle_missed(unix_ms)),
             (true, false) => self.settle(unix_ms / 1_000, Cause::Paused, unix_ms),
+            (true, true) if self.has_recovered_pause() => {}
             _ => return,
         }
         self.stored.pause = pause;
@@ -235,7 +246,7 @@ impl Agenda {
     /// Takes back a mark that a member with a wrong clock has set far ahead of both these clocks. The
     /// record of the latest run still protects the slots that were taken.
     pub(super) fn repair(&mut self, member_unix_ms: i64, runner_unix_ms: i64) {
-        if self.stored.settled - member_unix_ms.max(runner_unix_ms) / 1_000 > SKEW_MIN_S {
+        if self.is_ahead(member_unix_ms.max(runner_unix_ms)) {
             self.stored.settled = member_unix_ms / 1_000;
         }
     }
@@ -248,8 +259,7 @@ impl Agenda {
         is_due.then_some(latest)
     }
 
-    /// Settles the slots up to and including `through` as one gap. Those of a paused job are paused,
-    /// whatever the `cause`.
+    /// Settles the slots up to and including `through` as one gap. A paused job misses none.
     fn settle(&mut self, through: i64, cause: Cause, unix_ms: i64) {
         let kept = self.stored.kept_slot.take_if(|slot| *slot <= through);
         let later = self.calendar.after(self.stored.settled).take_while(|slot| *slot <= through);
@@ -258,7 +268,8 @@ impl Agenda {
         self.stored.settled = self.stored.settled.max(through);
 
         if let (Some(&first_slot), Some(last_slot)) = (slots.first(), last_slot) {
-            let cause = if self.stored.pause.is_some() { Cause::Paused } else { cause };
+            let cause =
+                if self.stored.pause.is_some() && cause == Cause::Missed { Cause::Paused } else { cause };
             let count = slots.len() as i64;
             self.stored.gap = Some(JobGap { cause: cause.into(), first_slot, last_slot, count, unix_ms });
             self.stored.retry = None;

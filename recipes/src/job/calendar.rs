@@ -3,8 +3,9 @@
 //! A time that daylight saving skips moves to the first valid moment, and a repeated one counts once.
 //! An expression that matches every hour follows real time instead.
 
-use croner::Cron;
 use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
+use croner::{Cron, Weekday};
+use jiff::civil::{Date, date};
 use jiff::{Timestamp, ZonedDateTime};
 
 use super::period::Zone;
@@ -33,8 +34,12 @@ impl Calendar {
         }
 
         let expression = expression.split_whitespace().collect::<Vec<_>>().join(" ").to_ascii_lowercase();
+
+        // As in crontab, either day field suffices only if neither starts with `*`.
+        let needs_both_days = expression.rsplit(' ').step_by(2).take(2).any(|field| field.starts_with('*'));
         let parse = |rule| {
             let parser = CronParser::builder().seconds(Seconds::Optional).year(Year::Disallowed);
+            let parser = parser.dom_and_dow(needs_both_days);
             parser.sloppy_ranges(true).fixed_time_rule(rule).build().parse(&expression).map_err(|error| {
                 let text = format!(
                     "invalid cron expression {expression:?}: {}; expected minute, hour, day, month and \
@@ -48,6 +53,12 @@ impl Calendar {
         let mut cron = parse(FixedTimeRule::All)?;
         if (0..24).all(|hour| cron.pattern.hour_match(hour).unwrap_or(false)) {
             cron = parse(FixedTimeRule::SingleValue)?;
+        }
+
+        // A search for a date that never comes would go through thousands of years.
+        if !has_date(&cron) {
+            let text = format!("the cron expression {expression:?} matches no time; check its day and month");
+            return Err(Refusal::new(Reason::Invalid, text));
         }
         Ok(Calendar { expression, cron: Box::new(cron), zone })
     }
@@ -80,14 +91,20 @@ impl Calendar {
         std::iter::successors(self.next(unix_s), |time| self.next(*time))
     }
 
-    /// Returns the refusal of an expression without any time, such as one for the 30th of February.
-    pub(super) fn never(&self) -> Refusal {
-        let text =
-            format!("the cron expression {:?} matches no time; check its day and month", self.expression);
-        Refusal::new(Reason::Invalid, text)
-    }
-
     fn zoned(&self, unix_s: i64) -> Option<ZonedDateTime> {
         Some(ZonedDateTime::new(Timestamp::from_second(unix_s).ok()?, self.zone.rules().clone()))
     }
+}
+
+/// Returns whether any date matches. The calendar repeats after 28 years.
+fn has_date(cron: &Cron) -> bool {
+    let matches = |day: &Date| {
+        let [month, number, weekday] =
+            [day.month(), day.day(), day.weekday().to_sunday_zero_offset()].map(|part| part as u32);
+        let weekday = Weekday::from_days_from_sunday(weekday);
+        cron.pattern.month_match(month).unwrap_or(false)
+            && cron.pattern.day_match(day.year().into(), month, number, weekday).unwrap_or(false)
+    };
+    let days = std::iter::successors(Some(date(2000, 1, 1)), |day| day.tomorrow().ok());
+    days.take_while(|day| day.year() < 2028).any(|day| matches(&day))
 }

@@ -8,13 +8,13 @@ use tenure_proto::tenure::v1::{
 
 use super::agenda::Agenda;
 use super::stored::{ATTEMPTS_MAX, Job, KIND, contention_error, runner_keys};
-use crate::check;
 use crate::key::ROOT;
 use crate::layout::InternalKey;
 use crate::primitives::{Failure, Primitives};
 use crate::reads::{Freshness, Reads, decode, range_request};
 use crate::refusal::{Error, Reason, Refusal};
 use crate::step::Step;
+use crate::{check, level};
 
 const NEXT_SLOTS: usize = 3;
 const LISTED_RUNNERS_MAX: i64 = 100;
@@ -33,7 +33,8 @@ pub async fn status<P: Primitives>(
 ) -> Result<JobScheduleStatus, Failure> {
     let reads = Reads::default().range(runner_keys(name), LISTED_RUNNERS_MAX);
     let mut found = reads.run(primitives, Freshness::Serializable).await?;
-    let next_slots: Vec<i64> = agenda.calendar.after(unix_ms / 1_000).take(NEXT_SLOTS).collect();
+    let next_slots: Vec<i64> =
+        agenda.calendar.after(agenda.stored.settled.max(unix_ms / 1_000)).take(NEXT_SLOTS).collect();
 
     let stored = agenda.stored.clone();
     Ok(JobScheduleStatus {
@@ -46,7 +47,8 @@ pub async fn status<P: Primitives>(
         served: stored.served,
         pause: stored.pause,
         unstarted_slot: agenda.next_slot().filter(|slot| *slot <= unix_ms / 1_000),
-        overdue: agenda.overdue_unix_ms().is_some_and(|overdue| overdue <= unix_ms),
+        overdue: agenda.is_ahead(unix_ms)
+            || agenda.overdue_unix_ms().is_some_and(|overdue| overdue <= unix_ms),
         manual_run: stored.manual_run,
         gap: stored.gap,
         version: stored.version,
@@ -192,8 +194,12 @@ async fn control<P: Primitives>(
     for _ in 0..ATTEMPTS_MAX {
         let mut job = Job::read_to_change(primitives, name, unix_ms).await?;
         let Some(mut agenda) = job.agenda.take() else {
-            let text =
-                format!("job {name:?} has no schedule; declare one with `tenure job serve` or `--cron`");
+            let remedy = if primitives.feature_level() < level::SCHEDULES {
+                format!("finish the upgrade to feature level {}", level::SCHEDULES)
+            } else {
+                "declare one with `tenure job serve` or `--cron`".to_owned()
+            };
+            let text = format!("job {name:?} has no schedule; {remedy}");
             return Err(Refusal::new(Reason::NotFound, text).into());
         };
 

@@ -69,7 +69,7 @@ pub fn lag_ms(member_unix_ms: i64, runner_unix_ms: i64) -> Result<i64, Refusal> 
 }
 
 impl Declaration {
-    pub fn of(request: ServeJobRequest, unix_ms: i64) -> Result<Declaration, Refusal> {
+    pub fn of(request: ServeJobRequest) -> Result<Declaration, Refusal> {
         let ServeJobRequest { name, schedule, declared_in, unix_ms: runner_unix_ms, host, pid } = request;
         let JobSchedule { cron, time_zone, start_within_s, retries } = schedule.unwrap_or_default();
         crate::check::name("job", &name)?;
@@ -87,7 +87,6 @@ impl Declaration {
         }
 
         let calendar = Calendar::parse(&cron, &time_zone)?;
-        calendar.next(unix_ms / 1_000).ok_or_else(|| calendar.never())?;
         let cron = calendar.expression().to_owned();
         let time_zone = calendar.zone().name().unwrap_or_default().to_owned();
         let schedule = Some(JobSchedule { cron, time_zone, start_within_s, retries });

@@ -84,7 +84,7 @@ impl Slot {
             }
             (Some(start), _) => (start, (period_s > 0).then(|| start.saturating_add(period_s))),
             (None, Some(calendar)) if unix_ms > 0 => {
-                let start = triggered_slot(calendar, unix_ms).ok_or_else(|| calendar.never())?;
+                let start = triggered_slot(calendar, unix_ms).unwrap_or(i64::MAX);
                 (start, calendar.next(start))
             }
             (None, None) if period_s > 0 && unix_ms > 0 => {
@@ -185,7 +185,12 @@ impl Slot {
         if let (Some(calendar), Some(next)) = (&self.calendar, self.end) {
             let is_old = self.trigger_unix_ms / 1_000 - self.start > GRACE_S;
             let [slot, next] = [self.start, next].map(|time| calendar.zone().format(time));
-            let text = format!("skipping slot {slot} of {name}: it has had its run; the next slot is {next}");
+            let state = match run.state {
+                RunState::Failed if self.is_attempted_by(run) => "its run has failed, and --rerun repeats it",
+                RunState::Started => "it has been started",
+                _ => "it has had its run",
+            };
+            let text = format!("skipping slot {slot} of {name}: {state}; the next slot is {next}");
             return Ok(is_old.then_some(text));
         }
 

@@ -19,6 +19,8 @@ const CHECK_RUNNERS: &str = "check its runners and its lock with `tenure show {}
 const CHECK_SCHEDULERS: &str = "check its schedulers, and start it with `tenure lock {} --rerun -- COMMAND`";
 const TRIGGER_SLOT: &str =
     "if such a slot still needs a run, start it with `tenure job trigger {} --slot SLOT`";
+const RESET: &str = "correct the clocks, stop its runners, run `tenure retire job {}`, and start them again";
+const CONFIRM_PAUSE: &str = "run `tenure job resume {}`, or `tenure job pause {}` to confirm the pause";
 
 #[derive(Default)]
 pub struct Jobs {
@@ -125,8 +127,18 @@ impl Jobs {
             }
         }));
 
-        let gap = agenda.stored.gap.and_then(|gap| of_gap(name, &gap, run, now_unix_ms));
-        problems.extend(gap.map(|gap| if is_served { gap.with_remedy(TRIGGER_SLOT) } else { gap }));
+        if agenda.is_ahead(now_unix_ms) {
+            let until = format_time(agenda.stored.settled);
+            let predicate =
+                format!("will not run until after {until}, because a wrong clock has used up its slots");
+            problems.push(Problem::new(Code::JobOverdue, name, predicate).with_remedy(RESET));
+        } else if agenda.has_recovered_pause() {
+            let predicate = "is paused as in the recovered data, but may have been resumed since";
+            let problem = Problem::new(Code::JobUnknown, name, predicate).with_remedy(CONFIRM_PAUSE);
+            problems.push(problem.since(agenda.stored.recovered * 1_000));
+        } else if let Some(gap) = agenda.stored.gap.and_then(|gap| of_gap(name, &gap, run, now_unix_ms)) {
+            problems.push(if is_served { gap.with_remedy(TRIGGER_SLOT) } else { gap });
+        }
 
         let disputed_unix_ms = agenda.stored.declared_unix_ms.saturating_add(PATIENCE_MS);
         if is_disputed && disputed_unix_ms <= now_unix_ms {

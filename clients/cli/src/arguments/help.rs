@@ -8,7 +8,7 @@ use crate::connection::Endpoints;
 /// Each heading with its subcommands, in display order.
 const GROUPS: &[(&str, &[&str])] = &[
     ("Locks, jobs and sessions", &["lock", "sem", "job", "queue", "break", "kill"]),
-    ("Elections", &["elect", "transfer"]),
+    ("Elections", &["elect", "forward", "transfer"]),
     (
         "Service registry",
         &["register", "drain", "undrain", "maintenance", "deregister", "end-protection", "project"],

@@ -6,11 +6,12 @@
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
+use std::sync::OnceLock;
 
 use clap::Args;
 #[cfg(target_os = "linux")]
 use rustix::process::Signal;
-use rustix::process::{Pid, getppid, setsid};
+use rustix::process::{Pid, Resource, Rlimit, getppid, getrlimit, setrlimit, setsid};
 
 use super::runnable;
 use crate::failure::Failure;
@@ -20,6 +21,10 @@ pub const SUBCOMMAND: &str = "__leash";
 
 /// The running program's file on Linux. It stays valid after an upgrade has replaced the file.
 const SELF_EXE: &str = "/proc/self/exe";
+
+/// Variable with the limit of open files that a command gets in place of the raised one.
+const FILE_LIMIT: &str = "_TENURE_FILE_LIMIT";
+static ORIGINAL_FILE_LIMIT: OnceLock<u64> = OnceLock::new();
 
 #[derive(Args)]
 pub struct Exec {
@@ -45,10 +50,33 @@ impl Exec {
             return Failure::not_runnable(format!("cannot start a session for the command: {error}"));
         }
 
+        // Programs that use `select` fail with a high limit. Lowering a limit cannot fail.
+        if let Some(current) = std::env::var(FILE_LIMIT).ok().and_then(|limit| limit.parse().ok()) {
+            let _ =
+                setrlimit(Resource::Nofile, Rlimit { current: Some(current), ..getrlimit(Resource::Nofile) });
+        }
+
         let (program, arguments) = self.command.split_first().expect("clap requires at least one argument");
-        let error = std::process::Command::new(program).args(arguments).exec();
+        let error = std::process::Command::new(program).args(arguments).env_remove(FILE_LIMIT).exec();
         Failure::from_exec_error(&program.to_string_lossy(), &runnable::explain(program, error))
     }
+}
+
+/// Raises this process's limit of open files towards `wanted`, and returns the limit.
+pub fn raise_file_limit(wanted: u64) -> u64 {
+    let limit = getrlimit(Resource::Nofile);
+    let original = limit.current.unwrap_or(u64::MAX);
+    let raised = wanted.min(limit.maximum.unwrap_or(u64::MAX));
+    if raised <= original || setrlimit(Resource::Nofile, Rlimit { current: Some(raised), ..limit }).is_err() {
+        return original;
+    }
+    ORIGINAL_FILE_LIMIT.get_or_init(|| original);
+    raised
+}
+
+/// Returns the variable with which a command gets the limit from before [`raise_file_limit`].
+pub fn file_limit_variable() -> Option<(&'static str, String)> {
+    ORIGINAL_FILE_LIMIT.get().map(|limit| (FILE_LIMIT, limit.to_string()))
 }
 
 /// Returns the path of the running executable, for spawning it again as a child process.

@@ -44,8 +44,8 @@ impl Patience {
         Patience { is_candidate: true, ..Patience::new(ttl) }
     }
 
-    /// Tries without a limit, because a slot may come at any time. The cluster reports a job without runners.
-    pub fn of_runner() -> Patience {
+    /// Tries without a limit, for a service that is of use as soon as the cluster responds.
+    pub fn unlimited() -> Patience {
         Patience { is_limited: false, ..Patience::new(Duration::MAX) }
     }
 

@@ -16,6 +16,7 @@ mod elections;
 mod etcd_client;
 mod exit_codes;
 mod fixture;
+mod forwarding;
 mod hints;
 mod history;
 mod holding;

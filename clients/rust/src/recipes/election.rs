@@ -195,6 +195,13 @@ impl Candidate {
         self
     }
 
+    /// Declares that the caller campaigns again after each term, as [`Candidate::run_until`] does. A
+    /// transfer then counts on this candidate for the election's quorum.
+    pub fn stands_again(mut self) -> Candidate {
+        self.request.stands_again = true;
+        self
+    }
+
     /// Sets the value to publish when this candidate is elected, such as its address.
     pub fn value(mut self, value: impl Into<String>) -> Candidate {
         self.request.value = value.into();
@@ -280,9 +287,7 @@ impl Candidate {
         F: FnMut(Term) -> A,
         A: Future<Output = ()>,
     {
-        let mut returning = self.clone();
-        returning.request.stands_again = true;
-        let returning = &returning;
+        let returning = &self.clone().stands_again();
 
         let mut stop = pin!(stop);
         let mut backoff = Backoff::default();

@@ -87,8 +87,7 @@ impl World {
         let (now_ms, lease) = (self.now_ms, self.new_lease());
         let host = self.host(name);
         let Some(request) = host.request.clone() else { return Ok(()) };
-        let declaration =
-            Declaration::of(ServeJobRequest { unix_ms: now_ms + host.clock_ms, ..request }, now_ms)?;
+        let declaration = Declaration::of(ServeJobRequest { unix_ms: now_ms + host.clock_ms, ..request })?;
 
         let seat = declaration.seat(lease);
         let taken = seat.clone();

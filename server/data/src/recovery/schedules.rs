@@ -9,7 +9,7 @@ pub(super) fn warning(machine: &Machine) -> Option<String> {
     let interval = Interval::new(&start, &end);
     let has_schedule = machine.index().range(&interval).any(|(_, history)| history.live().is_some());
     has_schedule.then(|| {
-        "pauses of jobs that came after this data are lost, so pause those jobs again before their next slot; \
+        "pauses of jobs that came after this data are lost, and so are resumptions, so repeat them; \
          slots from before the recovery do not start, and `tenure doctor` reports them as unknown"
             .to_owned()
     })

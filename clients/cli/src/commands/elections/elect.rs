@@ -3,13 +3,15 @@
 use std::cell::Cell;
 use std::ffi::OsString;
 use std::future::pending;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 use futures::FutureExt;
+use rustix::process::Signal;
 use tenure_client::proto::tenure::v1::ElectionResignRequest;
-use tenure_client::{Candidate, Error, Held, ReplaceableSession, Term};
+use tenure_client::{Candidate, Client, Election, Error, Held, ReplaceableSession, Term};
 use tenure_recipes::election::placement::{ADDRESS_LABEL, Address};
 
 use super::leader_check::{CheckFlags, wait_for_failure};
@@ -18,9 +20,11 @@ use crate::child::options::StopOptions;
 use crate::child::{Job, Lost, Running, environment, outer_sessions, wait_for_loss};
 use crate::commands::locks::lock::{acquire_failure, close_session, open_session};
 use crate::commands::registry::health_check::LocalCheck;
+use crate::commands::registry::register::address;
 use crate::connection::Endpoints;
 use crate::connection::patience::Patience;
 use crate::failure::Failure;
+use crate::forwarder::{Forwarder, parse_address};
 use crate::output::warn;
 use crate::signals::{self, Signals};
 use crate::{duration, labels};
@@ -32,6 +36,10 @@ lost or an operator runs `tenure transfer`. The leadership is handed over after 
 
 Without --wait, the candidate outlasts outages, a full quota and a missing permission. If it has never
 reached the cluster, it gives up after one --ttl, and at once if its first login is refused.
+
+With --forward, every candidate accepts connections once it stands, and passes them to the leader as
+`tenure forward` does. The value is then this machine's address with --port, unless it is given. After
+a transfer or a lost term, the candidate stands again. After SIGTERM, it forwards for 5s more.
 
 With --check, the value is published when the check first passes. After three consecutive failures
 from then on, the command is stopped and the term ends as failed. A script fails with any exit code
@@ -53,6 +61,7 @@ the request; 124 --timeout expired; 126 the command is not executable; 127 it wa
 Examples:
   tenure elect db/main --value 10.0.0.1:5432 --check tcp \\
       --kill-mode mixed -- ./serve.sh
+  tenure elect app --forward 0.0.0.0:80 --port 8080 --check tcp -- ./server
   tenure elect db/main --id n1 --rank-command ./replayed-position.sh \\
       --label zone=eu-1 -- ./serve.sh
   tenure elect worker --kill-mode mixed --stop-timeout 20s --ttl 60s \\
@@ -67,10 +76,13 @@ const UNHEALTHY_GRACE: Duration = Duration::from_secs(5);
 /// Further time for a command that was already asked to stop. A server fails its check during an orderly
 /// shutdown too.
 const STOPPING_PATIENCE: Duration = Duration::from_mins(1);
+/// Bounds of the interval at which a candidate that forwards asks whether it stands yet.
+const STANDING_PAUSE_MIN: Duration = Duration::from_millis(20);
+const STANDING_PAUSE_MAX: Duration = Duration::from_secs(2);
 const UNHEALTHY: &str = "the health check keeps failing";
 
 #[derive(Args)]
-#[command(after_help = EXAMPLES)]
+#[command(after_help = EXAMPLES, group = ArgGroup::new("port_users").args(["check", "forward"]).multiple(true))]
 pub struct Elect {
     /// Name of the election
     name: String,
@@ -80,6 +92,9 @@ pub struct Elect {
     /// Value that the leader publishes, for example its address
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     value: String,
+    /// Accept TCP connections at this address, such as 0.0.0.0:80, and pass them to the leader
+    #[arg(long, value_name = "ADDRESS", value_parser = parse_address, conflicts_with = "wait")]
+    forward: Option<SocketAddr>,
     /// Candidate priority; higher values are preferred
     #[arg(long, value_name = "N", default_value_t = 0, allow_negative_numbers = true)]
     priority: i32,
@@ -120,6 +135,15 @@ struct Progress {
     exit_code: Cell<Option<Result<u8, Failure>>>,
 }
 
+/// The end of one candidacy.
+struct Candidacy {
+    result: Result<u8, Failure>,
+    /// The first signal that asked this process to stop.
+    stop_signal: Option<Signal>,
+    /// False if a signal has interrupted the resignation, so that the session is left to expire.
+    is_resigned: bool,
+}
+
 /// How a term has ended, with a note for the history.
 enum Ending {
     Finished,
@@ -154,27 +178,13 @@ impl Elect {
     pub async fn run(mut self) -> Result<u8, Failure> {
         self.stop.check_ttl(self.ttl)?;
         let check = self.check.check(&self.value).map_err(Failure::usage)?;
+        let own_port = self.own_port().map_err(Failure::usage)?;
+        let forwarder = self.forward.map(Forwarder::new).transpose().map_err(Failure::before_command)?;
 
         let client = self.endpoints.client().map_err(Failure::before_command)?;
-        let mut labels = self.labels.labels(&self.command);
+        let labels = self.labels.labels(&self.command);
         let patience = self.wait.is_none().then(|| Patience::of_candidate(self.ttl));
-        let session =
-            open_session(&client, self.ttl, labels.clone(), &self.name, &mut self.wait, patience).await?;
-        // A drain of this address must find the candidate, whose value waits for the check.
-        if let Some(address) = Address::parse(&self.value).filter(|_| check.is_some()) {
-            labels.insert(ADDRESS_LABEL.to_owned(), labels::truncate_label(address.host));
-        }
-        labels.extend(self.label.clone());
-
-        let candidate = client
-            .election(&self.name)
-            .candidate(self.id())
-            .replaceable_session(&session)
-            .nested_in(outer_sessions());
-        let candidate = candidate.priority(self.priority).labels(labels);
-        let candidate =
-            if check.is_some() { candidate.proclaims_when_ready() } else { candidate.value(&self.value) };
-        let candidate = self.with_rank(candidate);
+        let session = open_session(&client, self.ttl, labels, &self.name, &mut self.wait, patience).await?;
 
         let mut signals = Signals::listen().map_err(Failure::before_command)?;
         // Scripts wait for the start of this line.
@@ -182,42 +192,117 @@ impl Elect {
             "standing for {} as a candidate; run `tenure why {}` to see the current leader",
             self.name, self.name
         ));
+        if let Some(forwarder) = &forwarder {
+            let standing = wait_until_standing(client.election(&self.name), session.clone());
+            forwarder.start(client.election(&self.name), standing);
+        }
 
-        let progress = Progress::default();
-        let campaign_result = {
-            let mut campaign = std::pin::pin!(self.campaign(&candidate, &session, check.as_ref(), &progress));
-            loop {
-                tokio::select! {
-                    result = &mut campaign => break result,
-                    signal = signals.next() => {
-                        let name = signals::name(signal);
-                        // Before the election, a signal cancels the campaign.
-                        if !progress.is_elected.get() {
-                            close_session(&session).await;
-                            return Err(Failure::not_acquired(format!("received {name} before being elected")));
-                        }
-                        // After the command has exited, a signal interrupts the resignation. While
-                        // the command runs, `Running` forwards signals to it, so they are ignored
-                        // here.
-                        if let Some(exit_code) = progress.exit_code.take() {
-                            warn(&format!("received {name}: the leadership ends when the session expires"));
-                            return exit_code;
-                        }
-                    }
-                }
+        let Candidacy { result, stop_signal, is_resigned } = loop {
+            if let Some(port) = own_port {
+                self.value = own_address(&client, port).await;
+            }
+            let progress = Progress::default();
+            let candidacy = self.stand(&client, &session, check.as_ref(), &progress, &mut signals).await;
+
+            let was_replaced =
+                progress.is_handing_over.get() || candidacy.result.as_ref().is_err_and(Failure::is_lost);
+            let is_stopped =
+                candidacy.stop_signal.is_some() || !candidacy.is_resigned || progress.is_stopping.get();
+            let is_done = is_stopped || progress.is_unhealthy.get();
+            if forwarder.is_none() || !was_replaced || is_done || session.check().is_err() {
+                break candidacy;
+            }
+            let cause =
+                candidacy.result.err().map(|failure| format!(" ({})", failure.message())).unwrap_or_default();
+            warn(&format!("the term has ended{cause}; standing again"));
+        };
+
+        if is_resigned {
+            close_session(&session).await;
+        }
+        if let Some(forwarder) = forwarder.filter(|_| stop_signal == Some(Signal::TERM)) {
+            forwarder.linger().await;
+        }
+        result
+    }
+
+    /// Returns the port to publish with this machine's address, if the candidate forwards and has no value.
+    fn own_port(&self) -> Result<Option<u16>, String> {
+        let Some(listener) = self.forward else { return Ok(None) };
+        let published = Address::parse(&self.value).map(|address| address.port).filter(|port| *port != 0);
+        match self.check.port {
+            _ if published.is_some() => Ok(None),
+            Some(port) if self.value.is_empty() && port == listener.port() => {
+                Err(format!("--forward and --port are both {port}; the command needs a port of its own"))
+            }
+            Some(port) if self.value.is_empty() => Ok(Some(port)),
+            _ => Err("--forward needs the command's port; set --port, or --value HOST:PORT".to_owned()),
+        }
+    }
+
+    /// Stands for one term, and handles signals meanwhile.
+    async fn stand(
+        &self,
+        client: &Client,
+        session: &ReplaceableSession,
+        check: Option<&LocalCheck>,
+        progress: &Progress,
+        signals: &mut Signals,
+    ) -> Candidacy {
+        let candidate = self.candidate(client, session, check.is_some());
+        let mut campaign = std::pin::pin!(self.campaign(&candidate, session, check, progress));
+        let mut stop_signal = None;
+        let campaign_result = loop {
+            let signal = tokio::select! {
+                biased;
+                signal = signals.next() => signal,
+                result = &mut campaign => break result,
+            };
+            let name = signals::name(signal);
+            stop_signal = stop_signal.or(Some(signal).filter(|signal| signals::is_stop(*signal)));
+
+            // Before the election, a signal cancels the campaign.
+            if !progress.is_elected.get() {
+                let result = Err(Failure::not_acquired(format!("received {name} before being elected")));
+                return Candidacy { result, stop_signal, is_resigned: true };
+            }
+            // After the command has exited, a signal interrupts the resignation. While the command runs,
+            // `Running` forwards signals to it, so they are ignored here.
+            if let Some(result) = progress.exit_code.take() {
+                warn(&format!("received {name}: the leadership ends when the session expires"));
+                return Candidacy { result, stop_signal, is_resigned: false };
             }
         };
 
-        close_session(&session).await;
         // The command's result takes precedence over that of the campaign.
-        match (progress.exit_code.take(), campaign_result) {
+        let result = match (progress.exit_code.take(), campaign_result) {
             (Some(exit_code), _) => exit_code,
             (None, Err(error)) if progress.is_elected.get() => Err(Failure::lost(error)),
             (None, Err(error)) => Err(acquire_failure(error, self.wait.is_some())),
             (None, Ok(())) => {
                 Err(Failure::not_acquired(format!("not elected in {} within --wait", self.name)))
             }
+        };
+        Candidacy { result, stop_signal, is_resigned: true }
+    }
+
+    fn candidate(&self, client: &Client, session: &ReplaceableSession, has_check: bool) -> Candidate {
+        let mut labels = self.labels.labels(&self.command);
+        // A drain of this address must find the candidate, whose value waits for the check.
+        if let Some(address) = Address::parse(&self.value).filter(|_| has_check) {
+            labels.insert(ADDRESS_LABEL.to_owned(), labels::truncate_label(address.host));
         }
+        labels.extend(self.label.clone());
+
+        let candidate = client
+            .election(&self.name)
+            .candidate(self.id())
+            .replaceable_session(session)
+            .nested_in(outer_sessions());
+        let candidate = candidate.priority(self.priority).labels(labels);
+        let candidate =
+            if has_check { candidate.proclaims_when_ready() } else { candidate.value(&self.value) };
+        self.with_rank(if self.forward.is_some() { candidate.stands_again() } else { candidate })
     }
 
     fn id(&self) -> String {
@@ -329,6 +414,32 @@ impl Elect {
 
         progress.is_unhealthy.set(true);
         Lost { reason: UNHEALTHY.to_owned(), grace: UNHEALTHY_GRACE }
+    }
+}
+
+/// Returns this machine's address with `port`.
+async fn own_address(client: &Client, port: u16) -> String {
+    let host = address::detect(client, "--value").await.host;
+    host.parse::<IpAddr>()
+        .map_or_else(|_| format!("{host}:{port}"), |ip| SocketAddr::new(ip, port).to_string())
+}
+
+/// Waits until the election has a candidate or a leader in `session`.
+async fn wait_until_standing(election: Election, session: ReplaceableSession) {
+    let mut pause = STANDING_PAUSE_MIN;
+    loop {
+        tokio::time::sleep(pause).await;
+        pause = STANDING_PAUSE_MAX.min(pause * 2);
+        let Ok(state) = election.leader().await else { continue };
+        let leader = state.term.and_then(|term| term.leader);
+        if state
+            .candidates
+            .iter()
+            .chain(&leader)
+            .any(|candidate| candidate.session_id == session.current().id())
+        {
+            return;
+        }
     }
 }
 

@@ -25,9 +25,10 @@ const STARTING_INTERVAL: Duration = Duration::from_millis(500);
 pub struct CheckFlags {
     #[command(flatten)]
     checks: Checks,
-    /// Port on this machine for a check without a URL [default: the host and port in --value]
-    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..), requires = "check")]
-    port: Option<u16>,
+    /// Port of the command on this machine, for --forward and for a check without a URL [default: the host
+    /// and port in --value]
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..), requires = "port_users")]
+    pub port: Option<u16>,
 }
 
 impl CheckFlags {

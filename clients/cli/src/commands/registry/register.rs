@@ -1,7 +1,7 @@
 //! The subcommand `register`, which keeps instances registered while a command or `tenure` itself
 //! runs, or hands them over to the members' health checks.
 
-mod address;
+pub mod address;
 mod description;
 mod file;
 mod instances;

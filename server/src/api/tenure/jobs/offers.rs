@@ -50,7 +50,7 @@ impl Offers {
         request: ServeJobRequest,
     ) -> Result<Offers, Status> {
         let lag_ms = runners::lag_ms(store.unix_ms(), request.unix_ms).map_err(reason::from_refusal)?;
-        let declaration = Declaration::of(request, store.unix_ms()).map_err(reason::from_refusal)?;
+        let declaration = Declaration::of(request).map_err(reason::from_refusal)?;
         Ok(Offers {
             headers,
             store,

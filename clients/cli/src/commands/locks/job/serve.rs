@@ -76,7 +76,7 @@ impl Serve {
         // The runner itself would not say that no member responds.
         let inspect =
             async || client.admin().inspect_job(InspectJobRequest { name: self.name.clone() }).await;
-        let mut patience = Patience::of_runner();
+        let mut patience = Patience::unlimited();
         tokio::select! {
             _ = signals.next() => return Ok(0),
             contact = patience.open(async || inspect().await.map(drop).or_else(unless_outage)) => {

@@ -50,7 +50,7 @@ pub struct OnceArgs {
     /// Run the latest due slot, which must have failed or been missed, with the job's schedule
     #[arg(long, group = "schedule")]
     rerun: bool,
-    /// Print nothing if CMD is skipped because it was already started
+    /// Print nothing if CMD is skipped because it was already started, unless that is surprising
     #[arg(short, long, requires = "schedule", conflicts_with = "shared")]
     quiet: bool,
     /// The start of this process, because connecting may last into the next period.

@@ -47,8 +47,9 @@ pub async fn next(current: Option<&Address>) -> Address {
 }
 
 /// Returns the first of: this machine's address on the route to an endpoint, the same for the
-/// members' advertised URLs, and an address of its hostname. Loopback is the last resort.
-pub async fn detect(client: &Client) -> Address {
+/// members' advertised URLs, and an address of its hostname. Loopback is the last resort, whose warning
+/// names `flag`.
+pub async fn detect(client: &Client, flag: &str) -> Address {
     if let Some(address) = route_to_any(client.endpoints()).await {
         return address;
     }
@@ -71,10 +72,10 @@ pub async fn detect(client: &Client) -> Address {
         // Without the member list, the cluster is not known to be on loopback.
         None if members.is_none() => hostname,
         None => {
-            warn(
-                "advertising 127.0.0.1, because the cluster is on loopback; pass --host to advertise an \
+            warn(&format!(
+                "advertising 127.0.0.1, because the cluster is on loopback; pass {flag} to advertise an \
                  address that other machines can reach",
-            );
+            ));
             Ipv4Addr::LOCALHOST.to_string()
         }
     };

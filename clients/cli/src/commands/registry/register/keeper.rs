@@ -230,7 +230,7 @@ impl<'a> Keeper<'a> {
             {
                 return Err(error.into());
             }
-            self.default_host = Some(address::detect(&self.client).await);
+            self.default_host = Some(address::detect(&self.client, "--host").await);
         }
 
         let name = plan.name();
