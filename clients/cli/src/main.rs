@@ -68,7 +68,7 @@ Examples:
   tenure cluster
   tenure put config/colour blue
   tenure lock db/schema -- ./migrate.sh
-  tenure job serve jobs/nightly --cron '0 2 * * *' -- ./nightly.sh
+  tenure job serve nightly --cron '0 2 * * *' -- ./nightly.sh
   tenure why jobs/nightly
   tenure elect db/main --value 10.0.0.1:5432 --kill-mode mixed -- ./serve.sh
   tenure register web --port 8080 --kill-mode mixed -- ./server
@@ -92,7 +92,7 @@ enum PublicCommand {
     Lock(lock::LockCommand),
     /// Run a command while holding permits of a semaphore
     Sem(sem::Sem),
-    /// Run a command on a schedule, or trigger, pause or resume such a job
+    /// Serve, trigger, pause or resume a scheduled job
     #[command(subcommand)]
     Job(job::JobCommand),
     /// Campaign in an election and run a command as the leader

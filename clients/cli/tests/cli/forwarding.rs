@@ -6,7 +6,6 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 use std::process::Command;
 
 use rustix::process::Signal;
-use serde_json::Value;
 use tempfile::TempDir;
 use tenure_harness::{Server, free_ports};
 
@@ -150,8 +149,10 @@ fn candidates_forward_stand_again_and_outlast_sigterm() {
     expect(b'b');
 
     // The first candidate can lead only if it has stood again after its transfer.
-    let shown: Value = serde_json::from_str(&setup.ok(&["show", "app", "-o", "json"])).unwrap();
-    setup.ok(&["break", "app", "--token", &shown["election"]["token"].to_string()]);
+    setup.wait_for_log("b", "epoch 2, token ");
+    let log = setup.log("b");
+    let token = log.split("epoch 2, token ").nth(1).unwrap().lines().next().unwrap();
+    setup.ok(&["break", "app", "--token", token]);
     setup.wait_for_log("b", "standing again");
     until("a third term", || setup.log("a").contains("epoch 3") || setup.log("b").contains("epoch 3"));
     if setup.log("b").contains("epoch 3") {

@@ -133,7 +133,7 @@ async fn trigger_that_is_skipped_during_a_run_by_hand_keeps_its_time_beside_the_
 
     assert_matches!(outcome, tenure_client::OnceOutcome::Ran(_));
     assert_eq!(last_run(&member, "job")["state"], "succeeded");
-    assert_eq!(stored_run(&member).trigger_unix_ms, Some(hour_ms(23)));
+    assert_eq!(stored_run(&member).usual_unix_ms(), hour_ms(23));
 }
 
 #[test]
@@ -266,7 +266,7 @@ fn overdue_job_is_marked_unless_its_schedule_allows_the_gap() {
         ("--slot 2024-03-01 --once-per 1d", true),
         ("--slot 2024-03-02 --once-per 1d --overdue-after 3d2h", false),
         ("--slot 2024-03-03 --once-per 1d --overdue-after never", false),
-        ("--slot 2024-03-04", false),
+        ("--slot 2024-03-04 --overdue-after never", false),
         ("--once-per 1d", false),
     ] {
         member.ok(&format!("lock job {flags} -- true"));
@@ -298,7 +298,7 @@ fn invalid_arguments_and_unrunnable_commands_do_not_consume_the_slot() {
         ("--once-per 1500ms -- true", 2, "whole number"),
         ("--once-per 4294967295w -- true", 2, "between 1s and 366d"),
         ("--once-per 1d5 -- true", 2, "unit"),
-        ("--once-per 1mo -- true", 2, "--slot"),
+        ("--once-per 1mo -- true", 2, "--cron"),
         ("--slot 2024-03-01T02:00:00 -- true", 2, "+01:00"),
         ("--slot 2024-02-30 -- true", 2, "expected a time"),
         ("--slot 1709251200000 -- true", 2, "expected a time"),

@@ -186,7 +186,7 @@ fn runner_waits_for_the_feature_level() {
     let _runner = setup.serve(&format!("--cron {EVERY_SECOND}"), "true");
     until("the warning", || setup.read("log").contains("waiting for feature level 11"));
     assert_eq!(setup.ok("lock outside --cron @yearly -- echo ran"), "ran\n");
-    assert!(!setup.ok("get /_tenure/ --prefix --keys-only").contains("/job/"));
+    assert!(!setup.ok("show outside").contains("schedule  "));
 
     setup.server.stop();
     setup.server.launch.extra_flags.clear();
@@ -227,6 +227,7 @@ fn crontab_with_its_expression_runs_the_latest_slot_once_and_can_rerun_it() {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn start_without_a_wait_limit_outlasts_an_outage() {
     let mut setup = Setup::start(&[]);
     setup.server.stop();

@@ -25,9 +25,9 @@ fn reason<T>(result: Result<T, Error>) -> Option<Reason> {
     if let Err(Error::Refused(refusal)) = result { Some(refusal.reason) } else { None }
 }
 
-/// Injects a fault into the next call's write, which follows its search for the holder.
+/// Injects a fault into the next call's write, which follows its reads of the job and the holder.
 fn on_write(fixture: &Fixture, fault: Fault) {
-    fixture.store.on_txn(1, fault);
+    fixture.store.on_txn(2, fault);
 }
 
 #[test]

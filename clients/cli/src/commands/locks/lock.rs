@@ -5,6 +5,7 @@ pub mod once;
 mod wait_progress;
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::ffi::OsString;
 use std::time::{Duration, Instant};
 
@@ -49,7 +50,7 @@ the request; 124 --timeout expired; 126 the command is not executable; 127 it wa
 75, 77, 126 and 127 the command was not run.
 
 Examples:
-  tenure lock jobs/nightly --cron '0 2 * * *' --time-zone Europe/London --quiet -- ./nightly.sh
+  tenure lock jobs/nightly --cron '0 2 * * *' --quiet -- ./nightly.sh
   tenure lock jobs/sync --once-per 1h --wait 10m --retry -- ./sync.sh
   tenure lock jobs/nightly --rerun -- ./nightly.sh
   tenure lock cache/refresh --try -- ./refresh.sh || [ $? = 75 ]
@@ -57,6 +58,8 @@ Examples:
   tenure lock jobs/backup --timeout 1h --stop-timeout 5s -- ./backup.sh
   tenure lock catalogue --shared -- ./read-only-report.sh";
 
+/// Time for which a job waits for the cluster without a message, which cron would send as mail.
+const SILENT_WAIT: Duration = Duration::from_secs(15);
 /// The consequence of a failed release.
 pub const UNRELEASED: &str = "the lock will be released when its session expires";
 
@@ -129,8 +132,12 @@ impl AcquireArgs {
         let client = endpoints.client().map_err(Failure::before_command)?;
         let is_standby = self.wait_limit().is_none() && !once.is_job();
         let patience = is_standby.then(|| Patience::new(*ttl));
-        let wait = if slot_left.is_some() { &mut slot_left } else { &mut self.wait };
-        let session = open_session(&client, *ttl, labels.labels(command), name, wait, patience).await?;
+        let has_default_wait = slot_left.is_some();
+        let wait = if has_default_wait { &mut slot_left } else { &mut self.wait };
+        let session = tokio::select! {
+            session = open_session(&client, *ttl, labels.labels(command), name, wait, patience) => session?,
+            never = announce_wait(&client), if has_default_wait => match never {},
+        };
         let lock = configure(self.hold.lock(&client, name)).replaceable_session(&session);
 
         let result = if once.is_job() {
@@ -274,6 +281,13 @@ impl HoldArgs {
 /// Ends the search for a faster member, which the few calls that remain are not worth.
 fn prepare_exit(grant: &Locked) {
     grant.session().client().clone().ordered_endpoints();
+}
+
+/// Says that a job is still waiting for the cluster, because that may last for its whole slot.
+async fn announce_wait(client: &Client) -> Infallible {
+    tokio::time::sleep(SILENT_WAIT).await;
+    warn(&format!("no member serves at {}; waiting until the next slot", client.endpoints().join(",")));
+    std::future::pending().await
 }
 
 fn busy_message(name: &str) -> String {

@@ -30,7 +30,7 @@ not found.
 
 Examples:
   tenure job serve bills --cron '0 6 1 * *' --time-zone Asia/Tokyo -- ./bills.sh
-  tenure job serve sync --cron '*/5 * * * *' --retries 2 --timeout 4m -- ./sync.sh";
+  tenure job serve sync --cron @hourly --retries 2 --timeout 10m -- ./sync.sh";
 
 /// Time limit for reading the next slot, which is only printed.
 const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(1);
