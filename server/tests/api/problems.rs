@@ -28,7 +28,7 @@ fn limited_user_sees_its_service_instead_of_the_host_and_metrics_name_nothing() 
             caller.call("/v1/registry/register", &json!({"registration": instance, "health": health}));
         }
     }
-    put_record(&caller, "secret-job", &json!({"slot": 1, "state": "failed"}));
+    put_record(&caller, "secret-job", &json!({"slot": 1, "state": "failed", "overdue_after_s": 0}));
     eventually("the problems", TIMEOUT, || (names(&caller) == ["secret-host", "secret-job"]).then_some(()));
     let metrics = || get(server.launch.client_port, "/metrics").1;
     assert!(metrics().contains("secret-host"));

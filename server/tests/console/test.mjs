@@ -164,7 +164,7 @@ test("every page renders without errors", async () => {
 });
 
 test("a job's latest run is shown and found, also while its lock is free", async () => {
-  const job = (name, ...command) => tenure("lock", name, "--slot", "2024-03-01", "--endpoints", TENURE_ENDPOINTS, "--", ...command);
+  const job = (name, ...command) => tenure("lock", name, "--slot", "2024-03-01", "--overdue-after", "never", "--endpoints", TENURE_ENDPOINTS, "--", ...command);
   await once(job("cron/report", "sh", "-c", "exit 3"), "exit");
   const markup = "<img src=x onerror=alert(1)>";
   await put("once/cron/library", JSON.stringify({ slot: 60, state: "failed", host: markup, pid: 7, error: markup + "x".repeat(200) }));

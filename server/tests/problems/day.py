@@ -98,7 +98,7 @@ def harmless_events(stage: Stage) -> dict[str, str]:
         request = {"session_id": sessions[host], "owner_id": "a", "wait_ms": 1, "keep_place": True}
         stage.call("/v1/locks/acquire", locks=[{"name": "singleton"}], **request)
     stage.tenure("elect migration -- true")
-    stage.tenure("lock report --slot 1700000000 -- true")
+    stage.tenure("lock report --slot 1700000000 --overdue-after never -- true")
     stage.tenure("user add app:secret")
     for prefix in ("a/", "b/"):
         stage.tenure(f"grant app lock {prefix}")
@@ -235,7 +235,7 @@ def passing_time(stage: Stage) -> None:
             keep_place=True,
             has_deadline=True,
         )
-    stage.tenure("lock failing --slot 1700000000 -- false", 1)
+    stage.tenure("lock failing --slot 1700000000 --overdue-after never -- false", 1)
     stage.tenure("lock forgotten --once-per 1s -- true")
     # This daily job was due 45 minutes before the clock's last step.
     trigger_s = int(time.time()) - 86_400 + 60 * 60
@@ -250,7 +250,7 @@ def passing_time(stage: Stage) -> None:
     stage.expect("lock-long-wait schema", "quota-filling", "disk-filling", "low-space", *jobs)
 
     stage.expire(sessions[0])
-    stage.tenure("lock failing --slot 1700000000 --retry -- true")
+    stage.tenure("lock failing --slot 1700000000 --overdue-after never --retry -- true")
     stage.tenure("retire job forgotten")
     stage.tenure("retire job nightly")
     stage.leave_free(2048)

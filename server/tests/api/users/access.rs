@@ -112,6 +112,8 @@ async fn assert_successes(fixture: &Fixture, entrance: Entrance, caller_of: fn(&
                 // The learner may still be catching up.
                 ("MemberPromote", Code::FailedPrecondition) if deadline.pause() => continue,
                 ("Downgrade", Code::Unimplemented) => {}
+                // A waiting runner would be work in the background.
+                ("Trigger", Code::FailedPrecondition) if error.1.contains("no runner waits") => {}
                 _ => failures.push(format!("{} {}: {error:?}", call.method.full_name(), call.request)),
             }
             break;

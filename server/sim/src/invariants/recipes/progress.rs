@@ -85,6 +85,8 @@ impl Progress {
                 | ["election", _, "term", "now" | "past", ..]
                 | ["election", _, "transfer" | "settling", ..]
                 | ["registry", _, "overrides" | "withdrawals", ..] => true,
+                // A runner's key has no session, and lasts as long as its member sees a connection.
+                ["job", ..] => true,
                 ["registry", service, "draining" | "drain-timer", id] => {
                     is_live_instance(service, id)
                         || keys.contains_key(&format!("{INTERNAL}registry/{service}/overrides/{id}"))
