@@ -9,8 +9,8 @@ import kubernetes.client
 import yaml
 
 KINDS = {
-    ("v1", "ConfigMap"): "V1ConfigMap",
     ("v1", "Service"): "V1Service",
+    ("apps/v1", "Deployment"): "V1Deployment",
     ("apps/v1", "StatefulSet"): "V1StatefulSet",
     ("v1", "PersistentVolumeClaim"): "V1PersistentVolumeClaim",
     ("batch/v1", "Job"): "V1Job",
@@ -28,15 +28,16 @@ def check_object(item, kind):
         faults.append(f"{item['kind']}: {error}")
 
 
-def check_job(job: dict, services: dict) -> None:
-    """Check that no service sends clients to the pod of a Job or CronJob, and that its volumes exist."""
+def check_helper(job: dict, services: dict) -> None:
+    """Check that no service sends clients to the pod of a Job, CronJob or Deployment, and that its volumes exist."""
     template = job["spec"].get("jobTemplate", job)["spec"]["template"]
     for name, service in services.items():
         if service["spec"]["selector"].items() <= template["metadata"]["labels"].items():
             faults.append(f"the service {name} selects the pods of {job['metadata']['name']}")
 
     volumes = {volume["name"] for volume in template["spec"]["volumes"]}
-    if not {mount["name"] for mount in template["spec"]["containers"][0]["volumeMounts"]} <= volumes:
+    containers = template["spec"].get("initContainers", []) + template["spec"]["containers"]
+    if not {mount["name"] for container in containers for mount in container.get("volumeMounts", [])} <= volumes:
         faults.append(f"a volume that {job['metadata']['name']} mounts does not exist")
 
 
@@ -63,10 +64,8 @@ def check_agreement(objects):
         if template["spec"].get("enableServiceLinks", True):
             faults.append("the server would read the variables of services as settings")
         for other in objects:
-            if other["kind"] == "ConfigMap":
-                continue
-            if other["kind"] in ("Job", "CronJob"):
-                check_job(other, services)
+            if other["kind"] in ("Job", "CronJob", "Deployment"):
+                check_helper(other, services)
                 continue
             if other["kind"] == "PersistentVolumeClaim":
                 claim = spec["volumeClaimTemplates"][0]

@@ -56,12 +56,14 @@ shared+=,podLabels.a=given,priorityClassName=given,serviceAccountName=given,reso
 shared+=,podSecurityContext.fsGroupChangePolicy=given,backup.schedule=@hourly,backup.claim=backups
 render restore --set "$shared,storage.class=fast,restore.file=backup.db"
 render users --set "$shared,fullnameOverride=other,users.app={lock a}"
-for name in restore users; do
-  [ "$(grep -c ': given$' "$unit/$name.yaml")" = 27 ] || die "the three pods of $name do not have all nine values"
+# That is eight for each pod, and one for each container.
+for expected in restore:37 users:28; do
+  name="${expected%:*}"
+  [ "$(grep -c ': given$' "$unit/$name.yaml")" = "${expected#*:}" ] || die "the pods of $name do not have all nine values"
 done
 
 # The plain manifests are forms of the chart.
-render plain --set "updateStrategy=OnDelete,tag=$(workspace_version)"
+render plain --set "updateStrategy=OnDelete,tag=$(workspace_version)" --show-only templates/cluster.yaml
 "$tools/python" server/packages/checks/same.py "$unit/plain.yaml" examples/deploy/kubernetes.yaml
 "$helm" template tenure "$chart" --set "init=true,tag=$(workspace_version)" --show-only templates/restore.yaml > "$unit/job.yaml"
 "$tools/python" server/packages/checks/same.py "$unit/job.yaml" examples/deploy/kubernetes-init.yaml

@@ -217,8 +217,13 @@ enum InternalCommand {
         /// Output directory
         directory: PathBuf,
     },
-    /// Apply the users and the last member of the Helm chart
-    ChartSetup(chart_setup::ChartSetup),
+    /// Apply the users and the members of the Helm chart
+    ChartSetup(Box<chart_setup::ChartSetup>),
+    /// Copy this binary for another container of the Helm chart
+    ChartCopy {
+        /// Output file
+        path: PathBuf,
+    },
     /// Execute a command that is killed when its parent exits
     #[command(name = exec::SUBCOMMAND)]
     Exec(exec::Exec),
@@ -270,6 +275,7 @@ fn run_internal(subcommand: InternalCommand) -> Result<u8, Failure> {
             Ok(0)
         }
         InternalCommand::ChartSetup(setup) => block_on(setup.run()),
+        InternalCommand::ChartCopy { path } => chart_setup::copy_binary(&path),
         // Needs no runtime, because it replaces this process.
         InternalCommand::Exec(exec) => Err(exec.run()),
         InternalCommand::Supervise(supervise) => block_on(supervise.run()),

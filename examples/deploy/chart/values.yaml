@@ -1,6 +1,6 @@
-# Users, each with its grants in the words of `tenure grant`. A Job applies them at every upgrade, and
+# Users, each with its grants in the words of `tenure grant`. A pod applies them at every upgrade, and
 # deletes a user that you remove here. With --reuse-values, set it to false instead, because Helm ignores
-# null there. The Job never changes a user that was made by hand. For example:
+# null there. The chart never changes a user that was made by hand. For example:
 #   users:
 #     app: [election app, lock jobs/, keys /config/ --read]
 #     oncall: [role tenure:operator, lock jobs/]
@@ -77,14 +77,16 @@ storage:
   # The default class if it is empty.
   class: ""
 
-# For all pods. A quota must leave room for two Jobs beside the members. If it covers CPU limits, or a
-# limit range has a default below the request, also set limits.cpu.
+# For members and Jobs. A quota must leave room for two more pods beside the members. If it covers CPU limits,
+# or a limit range has a default below the request, also set limits.cpu.
 resources:
   requests:
     cpu: 500m
     memory: 512Mi
   limits:
     memory: 2Gi
+# For the pod that applies `users`, and then idles. If empty, it requests 10m and 32Mi, with the limits above.
+setupResources: {}
 
 # Further flags of tenured, such as --quota-backend-bytes=8GiB or --max-feature-level=10. They
 # override those of the chart, and can refer to `env` as $(NAME).
@@ -111,7 +113,7 @@ backup:
   keep: 48
   # An existing PersistentVolumeClaim for the backups. It outlives the release.
   claim: ""
-  # Secret with ca.crt, root.crt and root.key, for the Job that applies `users`. Backups use it too, unless
+  # Secret with ca.crt, root.crt and root.key, for the pod that applies `users`. Backups use it too, unless
   # a user has the grant `role tenure:backup`; a new installation with createCertificates adds such a user.
   certificates: tenure-backup-certificates
 

@@ -1,9 +1,15 @@
-//! The internal subcommand `chart-setup`, with which the Helm chart's Job applies its values.
+//! The internal subcommands of the Helm chart: `chart-setup` applies its values, and `chart-copy`
+//! brings this binary into the image that copies backups.
 //!
 //! Each user of the chart has its grants in the role `chart:NAME`. That role is created before the
 //! user and removed after it, so a run that was interrupted can be repeated.
+//!
+//! The empty role `chart-members:N` records that the cluster has had the members of the first N pods.
+//! If one of those is missing, an operator has removed it. Unlike a key, a role is out of the
+//! applications' reach, and can be written while the store is full.
 
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Parser};
@@ -12,6 +18,7 @@ use tenure_client::proto::authpb::permission::Type;
 use tenure_client::proto::etcdserverpb::*;
 use tenure_client::{Client, Error, Users};
 use tenure_state::auth::BUILT_IN_ROLES;
+use tokio::signal::unix::{SignalKind, signal};
 use tonic::Code;
 
 use super::security::grant::Resource;
@@ -21,6 +28,7 @@ use crate::failure::Failure;
 use crate::output::{print_line, warn};
 
 const ROLE_PREFIX: &str = "chart:";
+const RECORD_PREFIX: &str = "chart-members:";
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// The grants of each user.
@@ -38,12 +46,37 @@ pub struct ChartSetup {
     /// All users of the chart with their grants, such as {"app": ["lock jobs/", "role tenure:operator"]}
     #[arg(long, value_name = "JSON", value_parser = parse_users)]
     users: Permissions,
-    /// The chart's last member, which is added unless the cluster has one with this name or peer URL;
-    /// those with higher numbers are removed
-    #[arg(long, value_name = "NAME=URL", value_parser = parse_member)]
-    member: Option<(String, String)>,
+    /// The chart's last pod. The members of new pods are added, and those with higher numbers removed
+    #[arg(long, value_name = "NAME=URL", value_parser = parse_pods)]
+    member: Option<Pods>,
+    /// Do nothing unless this file exists. The chart sets the variable, which the image of 0.8.0 ignores
+    #[arg(long, value_name = "FILE", env = "TENURE_CHART_IF_EXISTS")]
+    if_exists: Option<PathBuf>,
     #[command(flatten)]
     endpoints: Endpoints,
+}
+
+/// The pods that the chart's StatefulSet should have.
+#[derive(Clone)]
+struct Pods {
+    prefix: String,
+    last: u8,
+    last_url: String,
+}
+
+impl Pods {
+    fn name(&self, number: u8) -> String {
+        format!("{}-{number}", self.prefix)
+    }
+
+    fn peer_url(&self, number: u8) -> String {
+        self.last_url.replacen(&self.name(self.last), &self.name(number), 1)
+    }
+
+    /// Returns whether `member` belongs to a pod beyond the last one.
+    fn is_surplus(&self, member: &Member) -> bool {
+        (self.last + 1..=u8::MAX).any(|number| member.peer_urls.contains(&self.peer_url(number)))
+    }
 }
 
 /// The arguments of `tenure grant` after the user.
@@ -57,13 +90,28 @@ struct GrantLine {
 impl ChartSetup {
     /// Applies the values, and waits for the cluster without a time limit.
     pub async fn run(self) -> Result<u8, Failure> {
+        if let Some(file) = self.if_exists.as_ref().filter(|file| !file.exists()) {
+            print_line(&format!("nothing to apply, because {} does not exist", file.display()))?;
+            return Ok(0);
+        }
+
+        // A container's first process ignores SIGTERM by default, and would keep applying outdated values.
+        let mut terminate = signal(SignalKind::terminate()).map_err(Failure::failed)?;
+        tokio::select! {
+            biased;
+            _ = terminate.recv() => Err(Failure::failed("stopped before the values were applied")),
+            result = self.apply_with_retries() => result.map(|()| 0),
+        }
+    }
+
+    async fn apply_with_retries(&self) -> Result<(), Failure> {
         loop {
             match self.apply(&self.endpoints.client()?).await {
                 Err(failure) if failure.is_temporary() || failure.is_unreachable() => {
                     warn(&format!("retrying: {}", failure.message()));
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
-                result => return result.map(|()| 0),
+                result => return result,
             }
         }
     }
@@ -71,27 +119,12 @@ impl ChartSetup {
     async fn apply(&self, client: &Client) -> Result<(), Failure> {
         let foreign = apply_users(&client.users(), &self.users).await?;
 
-        if let Some((name, url)) = &self.member {
-            let members = client.members().list().await?;
-            let is_surplus = |peer_url: &String| is_later_pod(name, url, peer_url);
-            // Remove members whose pods are gone, or the next upgrade could cost the quorum.
-            for surplus in members.iter().filter(|member| member.peer_urls.iter().any(is_surplus)) {
-                client.members().remove(surplus.id).await?;
-                print_line(&format!(
-                    "removed the member at {}; delete its claim",
-                    surplus.peer_urls.join(",")
-                ))?;
-            }
-
-            if !members.iter().any(|member| member.name == *name || member.peer_urls.contains(url)) {
-                let is_learner = false;
-                client.members().add(vec![url.clone()], is_learner).await?;
-                print_line(&format!("added member {name}"))?;
-            }
+        if let Some(pods) = &self.member {
+            apply_members(client, pods).await?;
         }
 
         if foreign.is_empty() {
-            return print_line("the cluster matches the chart's values");
+            return print_line("the chart's values are applied");
         }
         Err(Failure::failed(format!(
             "these users were not created by the chart, and stay unchanged: {}; remove each from the values, or \
@@ -101,15 +134,59 @@ impl ChartSetup {
     }
 }
 
-/// Returns whether `peer_url` belongs to a pod of the same StatefulSet as `last`, with a higher number.
-fn is_later_pod(last: &str, last_url: &str, peer_url: &str) -> bool {
-    let Some((prefix, Ok(number))) =
-        last.rsplit_once('-').map(|(prefix, number)| (prefix, number.parse::<u8>()))
-    else {
-        return false;
-    };
-    (number..u8::MAX)
-        .any(|number| peer_url == last_url.replacen(last, &format!("{prefix}-{}", number + 1), 1))
+/// Copies this binary to `path`, because the image has no `cp`.
+pub fn copy_binary(path: &Path) -> Result<u8, Failure> {
+    std::env::current_exe()
+        .and_then(|binary| std::fs::copy(binary, path))
+        .map_err(|error| Failure::failed(format!("cannot copy tenure to {}: {error}", path.display())))?;
+    Ok(0)
+}
+
+/// Adds the members of new pods, and removes those whose pods are gone.
+async fn apply_members(client: &Client, pods: &Pods) -> Result<(), Failure> {
+    let users = client.users();
+    let members = client.members().list().await?;
+    let roles = users.roles(AuthRoleListRequest {}).await?.roles;
+    let records: Vec<u8> =
+        roles.iter().filter_map(|role| role.strip_prefix(RECORD_PREFIX)?.parse().ok()).collect();
+
+    // Without a record, only the last pod can be new.
+    let first_new = records.iter().copied().min().unwrap_or(pods.last);
+    for number in 0..=pods.last {
+        let name = pods.name(number);
+        let url = pods.peer_url(number);
+        if members.iter().any(|member| member.name == name || member.peer_urls.contains(&url)) {
+            continue;
+        }
+
+        if number < first_new {
+            warn(&format!(
+                "{name} was removed by hand, and is not added back; lower the value `members`, or run \
+                 `tenure member add {name} --peer-urls {url}` and delete its claim and pod"
+            ));
+        } else {
+            let is_learner = false;
+            client.members().add(vec![url], is_learner).await?;
+            print_line(&format!("added member {name}"))?;
+        }
+    }
+
+    // The record follows additions and precedes removals, so an interruption never looks like an operator.
+    let count = pods.last + 1;
+    if !records.contains(&count) {
+        ensure_exists(&users, &format!("{RECORD_PREFIX}{count}")).await?;
+    }
+    for outdated in records.into_iter().filter(|record| *record != count) {
+        users.remove_role(AuthRoleDeleteRequest { role: format!("{RECORD_PREFIX}{outdated}") }).await?;
+    }
+
+    // A rollback and `helm template` delete a pod without the chart's checks. Its member would count
+    // against the quorum at the next upgrade.
+    for surplus in members.iter().filter(|member| pods.is_surplus(member)) {
+        client.members().remove(surplus.id).await?;
+        print_line(&format!("removed the member at {}; delete its claim", surplus.peer_urls.join(",")))?;
+    }
+    Ok(())
 }
 
 /// Adds, changes and removes the chart's users. Returns the wanted users that it does not own.
@@ -236,7 +313,13 @@ fn parse_users(json: &str) -> Result<Permissions, String> {
     Ok(parsed)
 }
 
-fn parse_member(text: &str) -> Result<(String, String), &'static str> {
+fn parse_pods(text: &str) -> Result<Pods, &'static str> {
     let (name, url) = text.split_once('=').ok_or("expected NAME=URL")?;
-    Ok((name.to_owned(), url.to_owned()))
+    let (prefix, number) = name.rsplit_once('-').ok_or("expected a name such as tenure-2")?;
+    let last =
+        number.parse().ok().filter(|last| *last < u8::MAX).ok_or("expected a pod's number below 255")?;
+    if !url.contains(name) {
+        return Err("expected the name in the URL");
+    }
+    Ok(Pods { prefix: prefix.to_owned(), last, last_url: url.to_owned() })
 }

@@ -12,7 +12,7 @@ app.kubernetes.io/instance: {{ (first .).Release.Name }}
 {{- /*
 What all pod templates share: (list $ SUFFIX). It ends inside `spec`, which the caller continues.
 
-A Job ends only if a mesh's sidecar ends too. The Jobs that write the first volume use no network, and
+A Job ends only if a mesh's sidecar ends too. The Jobs that write the first volume call no member, and
 ask for no sidecar. The others ask for one that Kubernetes stops.
 */ -}}
 {{- define "tenure.pod" -}}
@@ -54,16 +54,21 @@ spec:
     {{- toYaml $context | nindent 4 }}
 {{- end -}}
 
-{{- /* What all containers share. */ -}}
+{{- /* What all containers share, with another image or other resources if given: (list $ DICT). */ -}}
 {{- define "tenure.container" -}}
-image: {{ include "tenure.image" . }}
+image: {{ (last .).image | default (include "tenure.image" (first .)) }}
 resources:
-  {{- toYaml .Values.resources | nindent 2 }}
+  {{- (last .).resources | default (first .).Values.resources | toYaml | nindent 2 }}
 securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true
   capabilities:
     drop: ["ALL"]
+{{- end -}}
+
+{{- /* Quotes a container's argument, so that Kubernetes expands no $(NAME) in it. */ -}}
+{{- define "tenure.literal" -}}
+{{ replace "$" "$$" . | toJson }}
 {{- end -}}
 
 {{- /* The reference of the image. A values file gives a long number as a float. */ -}}

@@ -46,6 +46,13 @@ Argo CD would run a hook at every synchronization, and `kubectl apply` knows non
 {{- if or .Values.init (.Values.restore).file }}true{{ end }}
 {{- end -}}
 
+{{- /* Not empty if the given pod is ready, and not being deleted. */ -}}
+{{- define "tenure.isReady" -}}
+{{- if not (.metadata).deletionTimestamp }}
+{{- range (.status).conditions }}{{ if and (eq .type "Ready") (eq .status "True") }}true{{ end }}{{ end }}
+{{- end }}
+{{- end -}}
+
 {{- /* The names of the pods that exist, but are not ready. */ -}}
 {{- define "tenure.unreadyPods" -}}
 {{- $name := include "tenure.prefix" . }}
@@ -54,9 +61,7 @@ Argo CD would run a hook at every synchronization, and `kubectl apply` knows non
 {{- if and $statefulSet (lt (int ($statefulSet.status).readyReplicas) (int $statefulSet.spec.replicas)) }}
 {{- range $number := until (int .Values.members) }}
 {{- with lookup "v1" "Pod" $.Release.Namespace (printf "%s-%d" $name $number) }}
-{{- $isReady := false }}
-{{- range (.status).conditions }}{{ if and (eq .type "Ready") (eq .status "True") }}{{ $isReady = true }}{{ end }}{{ end }}
-{{- if not $isReady }}{{ $names = append $names .metadata.name }}{{ end }}
+{{- if not (include "tenure.isReady" .) }}{{ $names = append $names .metadata.name }}{{ end }}
 {{- end }}
 {{- end }}
 {{- end }}

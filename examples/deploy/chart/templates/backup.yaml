@@ -29,7 +29,7 @@ spec:
           restartPolicy: Never
           containers:
             - name: backup
-              {{- include "tenure.container" . | nindent 14 }}
+              {{- include "tenure.container" (list . dict) | nindent 14 }}
               command: ["/usr/local/bin/tenure", "snapshot", "save", "/backups"]
               args:
                 - --keep={{ $keep }}

@@ -65,14 +65,37 @@ installed size is read from that flag, because `kubectl scale` may have changed 
 {{- fail (printf "cannot change members from %d to %d: add or remove one member at a time; see docs/operations/kubernetes.md" $installed $members) }}
 {{- end }}
 
+{{- /* The override names one revision, so that --reuse-values does not keep it in force. */}}
+{{- $isRepair := eq (int .Values.repairRevision) .Release.Revision }}
+
+{{- /*
+Kubernetes deletes the last pod at once, and restarts the others. If its member still votes, that can
+cost the quorum which its removal needs. A removed member exits, so its pod is unready and restarts.
+*/}}
+{{- if and (lt $step 0) (not $isRepair) }}
+{{- $refusal := printf "cannot lower members from %d to %d, which could cost the quorum" $installed $members }}
+{{- $leaving := printf "%s-%d" $name $members }}
+{{- $pod := lookup "v1" "Pod" .Release.Namespace $leaving }}
+{{- range ($pod.status).containerStatuses }}
+{{- if and (eq .name "tenured") (or .ready (and (.state).running (not .restartCount))) }}
+{{- fail (printf "%s: %s still runs; first run `tenure member remove %s`, and wait for it to exit. If it is no member, add --set repairRevision=%d" $refusal $leaving $leaving $.Release.Revision) }}
+{{- end }}
+{{- end }}
+{{- range $number := until $members }}
+{{- $staying := printf "%s-%d" $name $number }}
+{{- if not (lookup "v1" "Pod" $.Release.Namespace $staying | include "tenure.isReady") }}
+{{- fail (printf "%s: %s is not ready; repair it first, or if this upgrade is the repair, add --set repairRevision=%d" $refusal $staying $.Release.Revision) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{- /*
 A rolling update of parallel pods stops the last one whatever the state of the others, and ignores
 the disruption budget. A pod that this upgrade removes need not be ready, and if none is, there is no
-quorum to lose. The override names one revision, so that --reuse-values does not keep it in force.
+quorum to lose.
 */}}
 {{- $ready := int ($statefulSet.status).readyReplicas }}
 {{- $staying := min $members (int $statefulSet.spec.replicas) }}
-{{- $isRepair := eq (int .Values.repairRevision) .Release.Revision }}
 {{- if and (eq $strategy "RollingUpdate") (gt $ready 0) (lt $ready $staying) (not $isRepair) }}
 {{- fail (printf "only %d of %d members are ready, and an upgrade would stop another one: repair the member first, or if this upgrade is the repair, add --set repairRevision=%d and afterwards run `kubectl delete pod %s`; see docs/operations/kubernetes.md" $ready $staying .Release.Revision (include "tenure.unreadyPods" .)) }}
 {{- end }}

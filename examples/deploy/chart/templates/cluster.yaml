@@ -119,7 +119,7 @@ spec:
               {{- $labels | nindent 14 }}
       containers:
         - name: tenured
-          {{- include "tenure.container" . | nindent 10 }}
+          {{- include "tenure.container" (list . dict) | nindent 10 }}
           command: ["/usr/local/bin/tenured"]
           args:
             - --name=$(POD_NAME)

@@ -56,7 +56,7 @@ spec:
       restartPolicy: Never
       containers:
         - name: {{ $action }}
-          {{- include "tenure.container" . | nindent 10 }}
+          {{- include "tenure.container" (list . dict) | nindent 10 }}
           {{- if $file }}
           command: ["/usr/local/bin/tenure", "snapshot", "restore"]
           args:
