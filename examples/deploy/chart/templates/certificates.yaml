@@ -16,7 +16,7 @@
 {{- $ca = buildCustomCert (get .data "tls.crt") (get .data "tls.key") }}
 {{- else }}
 {{- if lookup "v1" "Secret" $namespace .Values.certificates }}
-{{- fail (printf "the secret %s exists, but not that of its CA, and a new CA would lock out the clients: restore %s-ca with tls.crt and tls.key, or unset createCertificates. If another release uses %s, change certificates and backup.certificates" .Values.certificates $name .Values.certificates) }}
+{{- fail (printf "the secret %s exists, but not that of its CA, and a new CA would lock out the clients: restore %s-ca with tls.crt and tls.key, or unset createCertificates. If another release uses %s, set certificates, backup.certificates and userSecretPrefix" .Values.certificates $name .Values.certificates) }}
 {{- end }}
 {{- $ca = genCAWithKey (print $name " CA") 10950 (genPrivateKey "ecdsa") }}
 ---
@@ -36,13 +36,13 @@ data:
   tls.key: {{ b64enc $ca.Key }}
 {{- end }}
 
-{{- /* All members share a certificate, so a new member needs none. */}}
-{{- $hosts := list $name (print $name "." $namespace) }}
+{{- /* All members share a certificate, so a new member needs none. `localhost` is for a port-forward. */}}
+{{- $hosts := list "localhost" $name (print $name "." $namespace) }}
 {{- range $service := list $name (print $name "-members") (print "*." $name "-members") }}
 {{- $hosts = concat $hosts (list (print $service "." $namespace ".svc") (print $service "." $namespace ".svc.cluster.local")) }}
 {{- end }}
 {{- $subjects := list
-  (dict "secret" .Values.certificates "user" "tenure-member" "file" "tls" "hosts" $hosts)
+  (dict "secret" .Values.certificates "user" "tenure-member" "file" "tls" "hosts" $hosts "ips" (list "127.0.0.1"))
   (dict "secret" (include "tenure.rootSecret" .) "user" "root" "file" "root") }}
 {{- range $user, $_ := include "tenure.users" . | fromJson }}
 {{- $secret := include "tenure.userSecret" (list $ $user) }}
@@ -57,11 +57,12 @@ data:
 {{- $seen = append $seen .secret }}
 
 {{- $file := include "tenure.keyPair" (list $ .file) }}
-{{- $inputs := list $ca.Cert .user $file (int ($.Values.certificateRevision | default 1)) | toJson | sha256sum }}
+{{- $revision := int ($.Values.certificateRevision | default 1) }}
+{{- $inputs := concat (list $ca.Cert .user $file $revision) (.hosts | default list) | toJson | sha256sum }}
 {{- $secret := lookup "v1" "Secret" $namespace .secret }}
 {{- $data := $secret.data }}
 {{- if ne $inputs (dig "metadata" "annotations" "tenure/issued-for" "" $secret) }}
-{{- $pair := genSignedCertWithKey .user nil (.hosts | default list) 1825 $ca (genPrivateKey "ecdsa") }}
+{{- $pair := genSignedCertWithKey .user (.ips | default list) (.hosts | default list) 1825 $ca (genPrivateKey "ecdsa") }}
 {{- $data = dict "ca.crt" (b64enc $ca.Cert) (print $file ".crt") (b64enc $pair.Cert) (print $file ".key") (b64enc $pair.Key) }}
 {{- end }}
 ---
