@@ -49,6 +49,8 @@ render() {
 
 render backups --set members=5,oneMemberPerNode=true,storage.class=fast,backup.schedule=@hourly,backup.claim=backups
 render init --set init=true
+render copies --set backup.schedule=@hourly,backup.copy.image=a,backup.copy.command=b,backup.copy.secret=c \
+  --set restore.file=backup.db,restore.command=d
 
 # Every kind of pod has each of these values.
 shared='imagePullSecrets[0].name=given,tolerations[0].key=given,nodeSelector.a=given,podAnnotations.a=given'

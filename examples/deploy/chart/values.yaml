@@ -109,10 +109,18 @@ podMonitor:
 backup:
   # Schedule of a CronJob, such as "@hourly". There are no backups if it is empty.
   schedule: ""
-  # Number of backups to keep.
+  # Number of backups to keep on the claim.
   keep: 48
-  # An existing PersistentVolumeClaim for the backups. It outlives the release.
+  # An existing PersistentVolumeClaim for the backups. It outlives the release. Optional with `copy`.
   claim: ""
+  # Copies each backup out of the cluster; docs/operations/recovery.md has an example.
+  copy:
+    # An image with /bin/sh and the programs of this command and of `restore.command`.
+    image: ""
+    # A shell command, which gets the backup as its input, and its path as $1.
+    command: ""
+    # A secret whose keys become environment variables of both commands.
+    secret: ""
   # Secret with ca.crt, root.crt and root.key, for the pod that applies `users`. Backups use it too, unless
   # a user has the grant `role tenure:backup`; a new installation with createCertificates adds such a user.
   certificates: tenure-backup-certificates
@@ -121,6 +129,9 @@ restore:
   # A backup on `backup.claim` to restore onto the first member's volume. No member runs while this
   # is set. Follow docs/operations/recovery.md.
   file: ""
+  # A shell command that fetches the backup instead, in `backup.copy.image`. It must write the file $1,
+  # which is /backups/ followed by `file`.
+  command: ""
   # The ID of a lost cluster other than the backup's, whose members must stop if they return. Quote it.
   replaces: ""
   # The backup's cluster still runs, and this is a copy that must never stop its members.

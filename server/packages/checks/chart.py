@@ -10,6 +10,8 @@ import tempfile
 RESTORE = "restore.file=a.db,backup.claim=b"
 DIGEST = "sha256:" + "0" * 64
 BACKUP = "backup.schedule=@daily,backup.claim=b"
+COPY = "backup.schedule=@daily,backup.copy.image=tool,backup.copy.command=send $(date) $$"
+FETCH = "restore.file=a.db,backup.copy.image=tool,restore.command=fetch"
 USER = "users.app={lock jobs/,keys /a --read}"
 NO_IDS = ",".join(f"podSecurityContext.{field}=null" for field in ("runAsUser", "runAsGroup", "fsGroup"))
 
@@ -34,6 +36,19 @@ CASES = [
     ("backup.schedule=@daily", False, "backup.claim must name"),
     (f"{BACKUP},backup.keep=0", False, "backup.keep must be"),
     (f"{BACKUP},backup.keep=7", True, "--keep=7"),
+    (BACKUP, True, "!--copy-command"),
+    (COPY, True, '"--copy-command=send $$(date) $$$$"'),
+    (COPY, True, "image: tool\n"),
+    (COPY, True, "!claimName"),
+    (f"{COPY},backup.claim=b", True, 'claimName: "b"'),
+    (f"{COPY},backup.copy.secret=login", True, 'name: "login"'),
+    (f"{COPY},backup.copy.image=", False, "backup.copy.image must name"),
+    (f"{BACKUP},backup.copy.comand=send", False, "comand"),
+    (f"{BACKUP},backup.copy=null", True, 'claimName: "b"'),
+    (FETCH, True, '["/bin/sh", "-c", "fetch", "sh", "/backups/a.db"]'),
+    (f"{FETCH},backup.claim=b", True, '!claimName: "b"'),
+    (f"{FETCH},backup=null", False, "backup.copy.image must name"),
+    (f"{FETCH},restore.file=,init=true", True, "!fetch"),
     ("tag=7,history=0,repairRevision=,global.a=b,unknown=1,podMonitor=null", True, "tenure:7\n"),
     ("tag: 20270103", True, "tenure:20270103\n"),
     ("tag: 0.7", True, "tenure:0.7\n"),

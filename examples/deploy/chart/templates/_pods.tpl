@@ -66,6 +66,21 @@ securityContext:
     drop: ["ALL"]
 {{- end -}}
 
+{{- /* What the containers share that copy a backup out of the cluster or back. They need the volume `tmp`. */ -}}
+{{- define "tenure.copyContainer" -}}
+{{- $copy := (.Values.backup).copy | default dict }}
+{{- $image := required "backup.copy.image must name an image with /bin/sh and the programs of your command" $copy.image }}
+{{- include "tenure.container" (list . (dict "image" $image)) }}
+env:
+  - name: HOME
+    value: /tmp
+{{- with $copy.secret }}
+envFrom:
+  - secretRef:
+      name: {{ quote . }}
+{{- end }}
+{{- end -}}
+
 {{- /* Quotes a container's argument, so that Kubernetes expands no $(NAME) in it. */ -}}
 {{- define "tenure.literal" -}}
 {{ replace "$" "$$" . | toJson }}

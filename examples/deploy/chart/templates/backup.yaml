@@ -4,6 +4,7 @@
 {{- if not (regexMatch "^[1-9][0-9]*$" $keep) }}
 {{- fail (printf "backup.keep must be a positive number, got %s" $keep) }}
 {{- end }}
+{{- $copy := (.Values.backup.copy).command }}
 {{- $user := include "tenure.backupUser" . }}
 {{- $name := include "tenure.prefix" . -}}
 apiVersion: batch/v1
@@ -27,12 +28,29 @@ spec:
       template:
         {{- include "tenure.pod" (list . "-backup") | nindent 8 }}
           restartPolicy: Never
+          {{- if $copy }}
+          # `tenure` runs the command itself, so that a backup counts only once it is copied.
+          initContainers:
+            - name: binary
+              {{- include "tenure.container" (list . dict) | nindent 14 }}
+              command: ["/usr/local/bin/tenure", "chart-copy", "/tmp/tenure"]
+              volumeMounts:
+                - name: tmp
+                  mountPath: /tmp
+          {{- end }}
           containers:
             - name: backup
+              {{- if $copy }}
+              {{- include "tenure.copyContainer" . | nindent 14 }}
+              {{- else }}
               {{- include "tenure.container" (list . dict) | nindent 14 }}
-              command: ["/usr/local/bin/tenure", "snapshot", "save", "/backups"]
+              {{- end }}
+              command: ["{{ if $copy }}/tmp{{ else }}/usr/local/bin{{ end }}/tenure", "snapshot", "save", "/backups"]
               args:
                 - --keep={{ $keep }}
+                {{- with $copy }}
+                - {{ print "--copy-command=" . | include "tenure.literal" }}
+                {{- end }}
                 {{- include "tenure.asUser" (list . $user) | nindent 16 }}
               volumeMounts:
                 - name: backups
@@ -40,10 +58,22 @@ spec:
                 - name: certificates
                   mountPath: /etc/tenure
                   readOnly: true
+                {{- if $copy }}
+                - name: tmp
+                  mountPath: /tmp
+                {{- end }}
           volumes:
+            {{- if $copy }}
+            - name: tmp
+              emptyDir: {}
+            {{- end }}
             - name: backups
+              {{- if and $copy (not .Values.backup.claim) }}
+              emptyDir: {}
+              {{- else }}
               persistentVolumeClaim:
-                claimName: {{ required "backup.claim must name a PersistentVolumeClaim for the backups" .Values.backup.claim | quote }}
+                claimName: {{ required "backup.claim must name a PersistentVolumeClaim for the backups, unless backup.copy.command is set" .Values.backup.claim | quote }}
+              {{- end }}
             - name: certificates
               secret:
                 secretName: {{ ternary (include "tenure.rootSecret" .) (include "tenure.userSecret" (list . $user)) (eq $user "root") | quote }}

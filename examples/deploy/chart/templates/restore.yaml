@@ -4,6 +4,9 @@ Writes the data from which the first member creates the cluster: a backup, or an
 */ -}}
 {{- $name := include "tenure.prefix" . }}
 {{- $file := (.Values.restore).file }}
+{{- $fetch := and $file (.Values.restore).command }}
+{{- /* The log of a backup names the file with its directory. */}}
+{{- $path := toString $file | trimPrefix "/backups/" | printf "/backups/%s" }}
 {{- $isHook := include "tenure.needsHook" . }}
 {{- $action := ternary "init" "restore" (empty $file) }}
 {{- if or $isHook (include "tenure.isSeeding" .) -}}
@@ -54,14 +57,24 @@ spec:
   template:
     {{- include "tenure.pod" (list . (print "-" $action)) | nindent 4 }}
       restartPolicy: Never
+      {{- if $fetch }}
+      initContainers:
+        - name: fetch
+          {{- include "tenure.copyContainer" . | nindent 10 }}
+          command: ["/bin/sh", "-c", {{ include "tenure.literal" $fetch }}, "sh", {{ quote $path }}]
+          volumeMounts:
+            - name: backups
+              mountPath: /backups
+            - name: tmp
+              mountPath: /tmp
+      {{- end }}
       containers:
         - name: {{ $action }}
           {{- include "tenure.container" (list . dict) | nindent 10 }}
           {{- if $file }}
           command: ["/usr/local/bin/tenure", "snapshot", "restore"]
           args:
-            {{- /* The log of a backup names the file with its directory. */}}
-            - {{ toString $file | trimPrefix "/backups/" | printf "/backups/%s" | quote }}
+            - {{ quote $path }}
             - --data-dir=/var/lib/tenure/data
             {{- if eq (toString .Values.restore.rehearsal) "true" }}
             - --rehearsal
@@ -85,9 +98,14 @@ spec:
         - name: data
           persistentVolumeClaim:
             claimName: data-{{ $name }}-0
-        {{- if $file }}
+        {{- if $fetch }}
+        - name: backups
+          emptyDir: {}
+        - name: tmp
+          emptyDir: {}
+        {{- else if $file }}
         - name: backups
           persistentVolumeClaim:
-            claimName: {{ required "backup.claim must name the PersistentVolumeClaim that holds restore.file" (.Values.backup).claim | quote }}
+            claimName: {{ required "backup.claim must name the PersistentVolumeClaim that holds restore.file, unless restore.command is set" (.Values.backup).claim | quote }}
         {{- end }}
 {{- end }}
