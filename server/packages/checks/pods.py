@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Runs docs/operations/kubernetes.md, and the chart's part of docs/operations/recovery.md, on a real cluster.
 
-It works in new namespaces of the given context, and deletes them. It needs kubectl, helm and tenure
-on the PATH, volumes for about twenty claims, and 40 minutes.
+It works in new namespaces of the given context, and deletes them. It needs kubectl, helm, curl, openssl
+and tenure on the PATH, volumes for about twenty claims, and 40 minutes.
 """
 
 import argparse
@@ -43,6 +43,12 @@ BACKUP_CLAIM = """kubectl create -f - <<< '---
 {apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: backups},
   spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}'"""
 
+SETUP_LOG = "kubectl logs deployment/tenure-setup -c setup"
+S3_SERVER = """kubectl run s3 "--image=$RCLONE_IMAGE" --image-pull-policy=IfNotPresent --port=9000 --expose \\
+  --command -- sh -c 'mkdir -p /tmp/s3/bucket; exec rclone serve s3 /tmp/s3 --addr=:9000 --auth-key=backups,made-up'
+kubectl wait --for=condition=Ready --timeout=2m pod/s3"""
+S3_LOGIN = "S3_ENDPOINT=http://s3:9000 S3_KEY_ID=backups S3_SECRET=made-up"
+
 
 def page(text: str) -> str:
     """Return the first block of commands that contains `text`."""
@@ -61,6 +67,7 @@ class Namespace:
             "IMAGE": arguments.image,
             "TAG": arguments.tag,
             "APP_IMAGE": arguments.app_image,
+            "RCLONE_IMAGE": arguments.rclone_image,
         }
 
         view = ["kubectl", "config", "view", "--minify", "--flatten", f"--context={arguments.context}"]
@@ -211,6 +218,7 @@ def check_refusals_and_repair(shell: Namespace) -> None:
         "kubectl delete pod tenure-0 tenure-1 --wait=false; kubectl scale statefulset tenure --replicas=0"
     )
     shell.run("kubectl wait --for=delete --timeout=2m pod/tenure-{0,1,2}")
+    shell.refuses("members=2", "could cost the quorum: tenure-0 is not ready")
     shell.run("kubectl scale statefulset tenure --replicas=3")
     shell.wait("kubectl get pod tenure-{0,1,2}")
     (remedy,) = re.findall(r"kubectl .* delete pod .*", shell.upgrade("'flags={--log-level=info}'"))
@@ -269,6 +277,34 @@ def check_renewal(shell: Namespace) -> None:
     shell.wait(f"kubectl exec holders -- cat /etc/tenure/app.crt | cmp - <({crt})")
 
 
+def check_console(shell: Namespace) -> None:
+    """Reach the console and the API through a port-forward."""
+    step("the console through a port-forward")
+    block = page("port-forward").replace("-export", "-export -passout pass:made-up")
+    shell.run(f"""{block.replace(" 2379", " :2379 > forwarded 2>&1 &")}
+        trap "kill $!" EXIT
+        until port=$(grep -soP '127.0.0.1:\\K[0-9]+' forwarded); do sleep 1; done
+        curl -fsS --cacert ca.crt --cert-type P12 --cert root.p12:made-up "https://localhost:$port/ui/"
+        tenure user ls --endpoints "127.0.0.1:$port" --cacert ca.crt --cert root.crt --key root.key""")
+
+
+def check_fourth_member(shell: Namespace) -> None:
+    """Add a member, and remove it again."""
+    step("a fourth member, which a lower number must not take away")
+    shell.run("change members=4")
+    shell.wait_for_members(4)
+    shell.refuses("members=3", "tenure-3 still runs")
+
+    step("a member that was removed by hand")
+    remove, wait, *lower = page("member remove tenure-3").splitlines()
+    shell.run(f"{remove}; {wait}")
+    shell.run("kubectl delete pod -l app.kubernetes.io/name=tenure-setup")
+    shell.wait(f"{SETUP_LOG} | grep 'tenure-3 was removed by hand'")
+    assert "tenure-3" not in shell.run("admin member ls")
+    shell.run("\n".join(lower))
+    shell.wait_for_members(3)
+
+
 def check_values(arguments: argparse.Namespace) -> None:
     """Follow the page from an empty namespace on, with the chart's certificates and users."""
     with namespace(arguments) as shell:
@@ -279,8 +315,7 @@ def check_values(arguments: argparse.Namespace) -> None:
         shell.run('helm get notes tenure | grep "^etcd\'s clients .* https://tenure.$NS.svc:2379"')
         shell.run(page("admin.yaml"))
         shell.run("admin user add mine --no-password; admin grant mine lock mine")
-        jobs = "kubectl get jobs -l app.kubernetes.io/name=tenure-setup"
-        first_job = shell.run(f"{jobs} -o jsonpath='{{.items[0].spec.template.spec}}'")
+        check_console(shell)
         shell.run("change 'users.app={election app,lock jobs/},users.gone={lock a}'")
 
         with holding_locks(shell):
@@ -289,27 +324,15 @@ def check_values(arguments: argparse.Namespace) -> None:
             shell.run("kubectl exec holders -- tenure put /app/key value")
             assert "election" not in shell.run("admin user show app")
 
-            step("a fourth member")
-            shell.run("change members=4")
-            shell.wait_for_members(4)
-
-            step("the Job of an earlier revision starts late")
-            late = f"apiVersion: v1\nkind: Pod\nmetadata: {{name: late}}\nspec: {first_job}"
-            shell.run(f"kubectl create -f - << 'END'\n{late}\nEND")
-            shell.run("kubectl wait --for=jsonpath='{.status.phase}'=Succeeded --timeout=2m pod/late")
-            assert shell.run("kubectl logs late").strip() == "the cluster matches the chart's values"
-
-            step("three members again, without removing the fourth first")
-            shell.run("change members=3")
-            assert "tenure-3" not in shell.run("admin member ls")
-            shell.wait_for_members(3)
+            check_fourth_member(shell)
 
             step("a removed user, one that was made by hand, and refused upgrades")
             shell.run("change users.gone=false")
-            assert shell.run("admin user ls").split()[-3:] == ["app", "mine", "root"]
+            assert shell.run("admin user ls").split()[-4:] == ["app", "mine", "root", "tenure-backup-job"]
             shell.run("kubectl get secret gone-certificates", succeeds=False)
-            shell.run("change 'users.mine={lock other}'", succeeds=False)
-            shell.run("kubectl logs -l app.kubernetes.io/name=tenure-setup | grep 'stay unchanged: mine'")
+            shell.upgrade("'users.mine={lock other}'")
+            shell.wait(f"{SETUP_LOG} | grep 'stay unchanged: mine'")
+            shell.run("kubectl rollout status deployment tenure-setup --timeout=5s", succeeds=False)
             shell.run("change users.mine=false; admin user show mine | grep lock/mine")
             shell.refuses("createCertificates=false", "would delete the secret")
             shell.refuses("fullnameOverride=other", "cannot rename the cluster")
@@ -339,7 +362,7 @@ def check_dependency(arguments: argparse.Namespace) -> None:
         )
         output = shell.run(f"{install} --set tenure.storage.class=missing --timeout=5s", succeeds=False)
         assert "failed pre-install" in output, output
-        shell.run(f"{install} --wait --wait-for-jobs; kubectl get service parent store")
+        shell.run(f"{install} --wait; kubectl get service parent store")
         assert "65532" not in shell.run("kubectl get pod store-0 -o jsonpath='{.spec.securityContext}'")
 
         step("an upgrade after the loss of the StatefulSet and its claims")
@@ -366,6 +389,72 @@ def check_upgrade(arguments: argparse.Namespace) -> None:
         assert shell.run("admin get precious").strip() == "yes"
 
 
+def check_unchanged_values(arguments: argparse.Namespace) -> None:
+    """Upgrade the earlier chart with its users and certificates: first the chart, and then the image."""
+    with namespace(arguments) as shell:
+        step("upgrade of the earlier chart with unchanged values")
+        earlier = f'CHART="{arguments.earlier_chart.resolve()}" TAG={arguments.earlier_tag}'
+        install = page("helm install tenure").splitlines()[:-1]
+        shell.run("\n".join([earlier, *install]).replace("--wait ", f"{SMALL} --wait --wait-for-jobs "))
+        shell.run(f"{earlier}; change 'users.app={{lock jobs/}}'")
+        shell.run(page("admin.yaml"))
+        shell.wait("admin user show app | grep lock/jobs")
+        secret = "kubectl get secret app-certificates -o jsonpath='{.data}'"
+        before = shell.run(secret)
+
+        with holding_locks(shell):
+            shell.run('helm upgrade tenure "$CHART" --reuse-values --wait --wait-for-jobs')
+            shell.run(page('--reuse-values --set-string "tag='))
+            shell.wait_for_members()
+        assert shell.run(secret) == before
+        check_console(shell)
+
+
+def check_copies(arguments: argparse.Namespace) -> None:
+    """Copy a backup to an S3 server, lose all volumes, and restore the copy."""
+    with namespace(arguments) as shell:
+        step("a backup to an S3 server")
+        shell.run(f"{INSTALL} --set createCertificates=true,members=1 --wait; {S3_SERVER}")
+        shell.run(page("admin.yaml"))
+        shell.run("admin put precious yes")
+        configure = page("backup-storage").replace("rclone/rclone", arguments.rclone_image)
+        shell.run(f"{S3_LOGIN}; {configure.replace('BUCKET', 'bucket')}")
+        shell.run("kubectl create job copied --from=cronjob/tenure-backup")
+        shell.run("kubectl wait --for=condition=complete --timeout=5m job/copied")
+        (file,) = re.findall(r"saved /backups/(\S+)", shell.run("kubectl logs job/copied -c backup"))
+
+        step("a copy that fails")
+        shell.run("change backup.copy.command=exit\\ 1; kubectl create job lost --from=cronjob/tenure-backup")
+        shell.wait("kubectl logs job/lost -c backup | grep 'copy-command failed'")
+        shell.run("kubectl delete job lost")
+
+        step("the restore of the copy")
+        shell.run("admin put precious no")
+        shell.run("kubectl scale statefulset tenure --replicas=0; kubectl delete pvc data-tenure-0")
+        shell.run(page("restore.command=rclone").replace("FILE", file).replace("BUCKET", "bucket"))
+        shell.run(page("restore.file=,"))
+        assert shell.run("admin get precious").strip() == "yes"
+
+
+def check_reverts(shell: Namespace, template: str) -> None:
+    """Add a user and revert that without pruning, also while the cluster is down."""
+    step("reverts under helm template")
+    applied = "kubectl rollout status deployment tenure-setup"
+    guest = f"{template} --set 'users.guest={{keys /secret/}}'"
+    for _ in range(2):
+        shell.run(f"{guest} | kubectl apply -f -; {applied}; admin user show guest")
+        shell.run(f"{template} | kubectl apply -f -; {applied}")
+        assert "guest" not in shell.run("admin user ls")
+
+    shell.run("kubectl scale statefulset tenure --replicas=0")
+    shell.run("kubectl wait --for=delete --timeout=2m pod/tenure-{0,1,2}")
+    shell.run(f"{guest} --show-only templates/setup.yaml | kubectl apply -f -")
+    shell.wait(f"{SETUP_LOG} | grep retrying")
+    shell.run(f"{template} | kubectl apply -f -; {applied}")
+    assert "guest" not in shell.run(f"{SETUP_LOG}; admin user ls")
+    shell.run("[ $(kubectl get pods -l app.kubernetes.io/name=tenure-setup -o name | wc -l) = 1 ]")
+
+
 def check_template(arguments: argparse.Namespace) -> None:
     """Install with `helm template`, and with one certificate as cert-manager would write it."""
     with namespace(arguments) as shell:
@@ -378,17 +467,20 @@ def check_template(arguments: argparse.Namespace) -> None:
             "tls.key=tenure-secure/m/server.key",
         )
         shell.run("kubectl create secret generic tenure-certificates --from-file=" + ",".join(files))
-        root = "tenure-secure/ca.crt,tls.crt=tenure-secure/root.crt,tls.key=tenure-secure/root.key"
-        shell.run(f"kubectl create secret generic tenure-backup-certificates --from-file={root}")
 
         values = f'--set "image=$IMAGE,certificateFormat=kubernetes" --set-string "tag=$TAG" {SMALL}'
-        template = f'helm template tenure "$CHART" {values} --set "users.app={{lock jobs/}}"'
+        template = f'helm template tenure "$CHART" {values}'
         shell.run(f"{template} --set init=true | kubectl apply -f -")
         shell.run("kubectl wait --for=condition=complete --timeout=5m job/tenure-init")
         shell.run(f"{template} | kubectl apply -f -; kubectl rollout status statefulset tenure")
+
+        # Without users, the chart needs no certificate of root.
+        shell.run("kubectl rollout status deployment tenure-setup")
+        root = "tenure-secure/ca.crt,tls.crt=tenure-secure/root.crt,tls.key=tenure-secure/root.key"
+        shell.run(f"kubectl create secret generic tenure-backup-certificates --from-file={root}")
         shell.run(page("admin.yaml").replace('sed "', 'sed "s|/root\\.|/tls.|; '))
         shell.wait_for_members()
-        shell.run("kubectl wait --for=condition=complete job --all; admin user show app | grep lock/jobs")
+        check_reverts(shell, template)
 
 
 CHECKS = {
@@ -396,6 +488,8 @@ CHECKS = {
     "dependency": check_dependency,
     "fresh": check_fresh_release,
     "upgrade": check_upgrade,
+    "unchanged": check_unchanged_values,
+    "copies": check_copies,
     "template": check_template,
 }
 
@@ -408,6 +502,7 @@ def main() -> None:
     parser.add_argument("--image", required=True, help="without a tag")
     parser.add_argument("--tag", required=True)
     parser.add_argument("--app-image", required=True, help="busybox with tenure, as on the page")
+    parser.add_argument("--rclone-image", default="rclone/rclone", help="with /bin/sh")
     parser.add_argument("--earlier-chart", required=True, type=Path, help="that of the latest release")
     parser.add_argument("--earlier-tag", required=True)
     parser.add_argument("--rollouts", type=int, default=10)
