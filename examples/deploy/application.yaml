@@ -8,17 +8,21 @@ spec:
   ports:
     - {port: 80, targetPort: http}
 ---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: app
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app: app}
+---
 apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: app
 spec:
   replicas: 2
-  # A new pod becomes ready only after the old leader has gone, so a rollout must not wait for that.
-  strategy:
-    rollingUpdate: {maxUnavailable: 100%, maxSurge: 100%}
-  # This value disables the deadline, which the standby would always miss.
-  progressDeadlineSeconds: 2147483647
   selector:
     matchLabels: {app: app}
   template:
@@ -36,7 +40,8 @@ spec:
       containers:
         - name: app
           image: registry.example.org/app
-          command: ["tenure", "elect", "app", "--"]
+          # Every pod passes the connections to its port 8000 on to the leader's port 8080.
+          command: ["tenure", "elect", "app", "--forward=0.0.0.0:8000", "--port=8080", "--check=http:/", "--"]
           # Your program goes here. This one serves the name of its pod.
           args: ["sh", "-c", "hostname > /tmp/index.html; exec httpd -f -p 8080 -h /tmp"]
           env:
@@ -49,16 +54,11 @@ spec:
             - {name: TENURE_CERT, value: /etc/tenure/app.crt}
             - {name: TENURE_KEY, value: /etc/tenure/app.key}
           ports:
-            - {name: http, containerPort: 8080}
-          # Only the leader runs the program, so only the leader is ready.
+            - {name: http, containerPort: 8000}
+          # A pod listens once it is a candidate. An HTTP probe would test the leader instead of this pod.
           readinessProbe:
             tcpSocket: {port: http}
-            periodSeconds: 1
-            failureThreshold: 2
-          # The old leader keeps serving while the new pods start.
-          lifecycle:
-            preStop:
-              sleep: {seconds: 5}
+            periodSeconds: 2
           resources:
             requests: {cpu: 10m, memory: 64Mi}
             limits: {cpu: "1", memory: 256Mi}

@@ -6,6 +6,7 @@ and tenure on the PATH, volumes for about twenty claims, and 40 minutes.
 """
 
 import argparse
+import collections
 import contextlib
 import itertools
 import os
@@ -32,7 +33,7 @@ FUNCTIONS = "\n".join(line for line in PAGES.splitlines() if line.startswith(("a
 #: Runs a shell command in the application's image, with its certificate: pod NAME COMMAND.
 POD = """pod() {
   sed -n '/^    spec:/,$p' application.yaml | sed -e "s/^    //; s|image: .*|image: $APP_IMAGE|" \\
-    -e "s|command: .*|command: [sh, -c, '$2']|; /args: /d; /readinessProbe:/,/sleep: /d" \\
+    -e "s|command: .*|command: [sh, -c, '$2']|; /args: /d; /readinessProbe:/,/periodSeconds: /d" \\
     -e "1i apiVersion: v1\\nkind: Pod\\nmetadata: {name: $1}" | kubectl create -f -
   kubectl wait --for=condition=Ready --timeout=2m "pod/$1"
 }"""
@@ -45,7 +46,7 @@ BACKUP_CLAIM = """kubectl create -f - <<< '---
 
 SETUP_LOG = "kubectl logs deployment/tenure-setup -c setup"
 S3_SERVER = """kubectl run s3 "--image=$RCLONE_IMAGE" --image-pull-policy=IfNotPresent --port=9000 --expose \\
-  --command -- sh -c 'mkdir -p /tmp/s3/bucket; exec rclone serve s3 /tmp/s3 --addr=:9000 --auth-key=backups,made-up'
+  --command -- sh -c 'mkdir /tmp/bucket; exec rclone serve s3 /tmp --addr=:9000 --auth-key=backups,made-up'
 kubectl wait --for=condition=Ready --timeout=2m pod/s3"""
 S3_LOGIN = "S3_ENDPOINT=http://s3:9000 S3_KEY_ID=backups S3_SECRET=made-up"
 
@@ -146,6 +147,24 @@ def set_up_clients(shell: Namespace) -> None:
     shell.run("admin put precious yes")
 
 
+@contextlib.contextmanager
+def calling(shell: Namespace, event: str, tolerance: float) -> Iterator[None]:
+    """Call the application ten times a second meanwhile, and check the share of failed requests."""
+    call = "timeout 10 wget -qO /dev/null http://app && echo ok || echo failed"
+    loop = f"until [ -e /tmp/stop ]; do ({call}) & sleep 0.1; done; wait; echo end"
+    shell.run(f"kubectl exec witness -- sh -c 'rm -f /tmp/stop; ({loop}) > /tmp/calls 2>&1 &'")
+    yield
+
+    shell.run("kubectl exec witness -- touch /tmp/stop")
+    shell.wait("kubectl exec witness -- grep -x end /tmp/calls")
+    lines = shell.run("kubectl exec witness -- cat /tmp/calls").splitlines()
+    failed = lines.count("failed")
+    total = failed + lines.count("ok")
+    errors = collections.Counter(line for line in lines if line not in ("ok", "failed", "end"))
+    step(f"{event}: {failed} of {total} requests failed {dict(errors) or ''}")
+    assert total > 0 and failed <= tolerance * total
+
+
 def check_application(shell: Namespace, rollouts: int) -> None:
     """Roll the application out, while its leaders report their epochs to another pod."""
     step("rollouts of the application")
@@ -153,16 +172,28 @@ def check_application(shell: Namespace, rollouts: int) -> None:
     witness = shell.run("kubectl get pod witness -o jsonpath='{.status.podIP}'")
     report = f"while :; do wget -qO- http://{witness}:8080/$TENURE_EPOCH 2> /dev/null; sleep 0.1; done"
     edits = f"-e 's|exec httpd|{report} \\& exec httpd|' -e \"s|image: .*|image: $APP_IMAGE|\""
-    shell.run(f"sed {edits} application.yaml | kubectl apply -f -")
+    shell.run(
+        f"helm create app; rm -r app/templates/*; sed {edits} application.yaml > app/templates/all.yaml"
+    )
+    shell.run("helm install app ./app --wait")
 
-    for _ in range(rollouts):
-        shell.run(page("rollout restart deployment"))
-        shell.wait("[ $(kubectl get pods -l app=app --no-headers | wc -l) = 2 ]")
-        shell.wait("kubectl get pods -l app=app --no-headers | grep ' 1/1 '")
+    settled = "kubectl rollout status deployment app"
+    settled += "; until [ $(kubectl get pods -l app=app -o name | wc -l) = 2 ]; do sleep 1; done"
 
-    leader = shell.run("kubectl get pods -l app=app --no-headers | awk '$2 == \"1/1\" {print $1}'")
-    responses = shell.run("kubectl exec witness -- sh -c 'for n in $(seq 20); do wget -qO- http://app; done'")
-    assert responses == 20 * leader, responses
+    with calling(shell, f"{rollouts} rollouts", tolerance=0.01):
+        for _ in range(rollouts):
+            shell.run(page("rollout restart deployment") + settled)
+
+    with calling(shell, "a mistyped image", tolerance=0):
+        shell.run("kubectl set image deployment/app app=localhost/mistyped")
+        shell.run("kubectl rollout status deployment app --timeout=30s", succeeds=False)
+        shell.run(f"kubectl rollout undo deployment app; {settled}")
+
+    with calling(shell, "the leader's eviction", tolerance=0.05):
+        ask = "kubectl exec witness -- wget -qO- http://app"
+        leader = shell.run(ask).strip()
+        shell.run(page("eviction=").replace("tenure-2 tenure-1 tenure-0", leader) + settled)
+        assert shell.run(ask).strip() != leader
 
     lines = re.findall(
         r"^(\S{26})\S*Z .*url:/(\d+)$", shell.run("kubectl logs --timestamps witness"), re.MULTILINE
@@ -311,7 +342,7 @@ def check_values(arguments: argparse.Namespace) -> None:
         step("installation under a quota")
         shell.run(QUOTA)
         shell.run(page("helm install tenure").replace("--wait ", f"{SMALL} --wait "))
-        shell.wait("kubectl get pods -l app=app --no-headers | grep ' 1/1 '")
+        shell.run("kubectl rollout status deployment app")
         shell.run('helm get notes tenure | grep "^etcd\'s clients .* https://tenure.$NS.svc:2379"')
         shell.run(page("admin.yaml"))
         shell.run("admin user add mine --no-password; admin grant mine lock mine")
@@ -383,7 +414,9 @@ def check_upgrade(arguments: argparse.Namespace) -> None:
             upgrade = page('--reuse-values --set-string "tag=').rstrip()
             shell.run(f"{upgrade} --set 'flags={{--max-feature-level=10}}'")
             shell.run("kubectl get pod tenure-0 -o yaml | grep max-feature-level=10; change 'flags={}'")
-            shell.wait("admin doctor --strict")
+            shell.wait_for_members()
+            # A cluster for tests may have only one node.
+            shell.wait("! admin doctor --strict | grep -E '^[a-z]+ \\[' | grep -v shared-node")
             shell.run("kubectl get pod tenure-0 -o yaml | grep cluster-state=wait")
             check_maintenance(shell)
         assert shell.run("admin get precious").strip() == "yes"
@@ -408,6 +441,20 @@ def check_unchanged_values(arguments: argparse.Namespace) -> None:
             shell.wait_for_members()
         assert shell.run(secret) == before
         check_console(shell)
+
+
+def check_failed_upgrade(arguments: argparse.Namespace) -> None:
+    """Lose the quorum by forcing a lower number of members, and take that back."""
+    with namespace(arguments) as shell:
+        step("a failed upgrade does not undo its repair")
+        shell.run(f"{INSTALL} --set createCertificates=true,members=2 --wait")
+        shell.run(page("admin.yaml"))
+        shell.refuses("members=1", "tenure-1 still runs")
+        shell.upgrade("members=1,repairRevision=2")
+        shell.wait(f"{SETUP_LOG} | grep retrying")
+
+        shell.run("change members=2")
+        shell.wait_for_members(2)
 
 
 def check_copies(arguments: argparse.Namespace) -> None:
@@ -489,6 +536,7 @@ CHECKS = {
     "fresh": check_fresh_release,
     "upgrade": check_upgrade,
     "unchanged": check_unchanged_values,
+    "failed": check_failed_upgrade,
     "copies": check_copies,
     "template": check_template,
 }
