@@ -11,6 +11,7 @@ use tenure_proto::tenure::v1::*;
 use tenure_recipes::job::runners::{Declaration, Seat, Turn, lag_ms};
 use tenure_recipes::job::{self, Runner, Slot, Start};
 use tenure_recipes::lock::Acquired;
+use tenure_recipes::reads::{Freshness, Reads};
 use tenure_recipes::step::Step;
 use tenure_recipes::{Error, Primitives, Token};
 
@@ -26,7 +27,7 @@ pub struct World {
     /// The host, the token and the end of the run in progress.
     running: Option<(String, i64, i64)>,
     backup: Vec<KeyValue>,
-    gap: Option<JobGap>,
+    noticed_revision: i64,
     last_id: i64,
     pub events: Vec<(i64, Event)>,
 }
@@ -58,7 +59,7 @@ impl World {
         // No real cluster has the ID 0.
         fixture.store.restore();
         let (hosts, backup, events) = Default::default();
-        World { fixture, now_ms, hosts, running: None, backup, gap: None, last_id: 0, events }
+        World { fixture, now_ms, hosts, running: None, backup, noticed_revision: 1, last_id: 0, events }
     }
 
     pub fn host(&mut self, name: &str) -> &mut Host {
@@ -96,7 +97,7 @@ impl World {
         let host = self.host(name);
         (host.seat, host.offered) = (Some(seat), None);
         host.request.as_mut().unwrap().declared_in = cluster_id;
-        self.notice_gap();
+        self.notice_gaps();
         Ok(())
     }
 
@@ -126,6 +127,7 @@ impl World {
             self.fixture.store.expire(self.hosts[&host].session);
             self.fixture.reconcile(NAME);
         }
+        self.notice_gaps();
         let (mut deletion, mut writes) = (Step::default(), Step::default());
         deletion.delete(SCHEDULE_KEY);
         deletion.delete(Record::key(NAME));
@@ -133,7 +135,7 @@ impl World {
         for step in [deletion, writes] {
             self.fixture.run(|store| async move { step.commit(&store).await }).unwrap();
         }
-        self.gap = self.stored().and_then(|stored| stored.gap);
+        self.noticed_revision = self.fixture.store.revision();
 
         self.fixture.store.restore_at(self.now_ms);
         for name in self.hosts.keys().cloned().collect::<Vec<_>>() {
@@ -219,7 +221,7 @@ impl World {
             }
         });
 
-        self.notice_gap();
+        self.notice_gaps();
         if let Ok(Start::Started(run)) = &start {
             self.events.extend(run.gap().map(|gap| (now_ms, Event::Gap(gap))));
             self.events.push((now_ms, Event::Started(run.clone())));
@@ -253,7 +255,7 @@ impl World {
     pub fn pause(&mut self, request: PauseJobRequest) -> Result<(), Error> {
         let now_ms = self.now_ms;
         self.fixture.run(|store| async move { job::pause(&store, &request, now_ms).await })?;
-        self.notice_gap();
+        self.notice_gaps();
         Ok(())
     }
 
@@ -273,14 +275,19 @@ impl World {
         examination.finish().iter().map(tenure_problems::Problem::to_message).collect()
     }
 
-    fn stored(&self) -> Option<JobScheduleRecord> {
-        Some(JobScheduleRecord::decode(self.fixture.store.keys(SCHEDULE_KEY).pop()?.value).unwrap())
+    fn gap_at(&self, revision: i64) -> Option<JobGap> {
+        let reads = Reads::default().key(SCHEDULE_KEY).at(revision);
+        let found = self.fixture.run(|store| async move { reads.run(&store, Freshness::Linearizable).await });
+        JobScheduleRecord::decode(found.unwrap().take_one()?.value).unwrap().gap
     }
 
-    fn notice_gap(&mut self) {
-        let gap = self.stored().and_then(|stored| stored.gap);
-        if std::mem::replace(&mut self.gap, gap) != gap {
-            self.events.extend(gap.map(|gap| (self.now_ms, Event::Gap(gap))));
+    /// Records the gaps of all new revisions, as the event history does.
+    fn notice_gaps(&mut self) {
+        while self.noticed_revision < self.fixture.store.revision() {
+            let [before, gap] = [0, 1].map(|step| self.gap_at(self.noticed_revision + step));
+            self.events
+                .extend(gap.filter(|gap| before != Some(*gap)).map(|gap| (self.now_ms, Event::Gap(gap))));
+            self.noticed_revision += 1;
         }
     }
 
