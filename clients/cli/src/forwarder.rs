@@ -85,7 +85,7 @@ impl Forwarder {
                 ready.await;
                 runtime.spawn(shared.clone().listen());
             };
-            tokio::join!(route::follow(&election, &shared.route), listen);
+            tokio::join!(route::follow(&election, &shared.route), route::report_outages(&election), listen);
         });
     }
 

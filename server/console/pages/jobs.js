@@ -3,7 +3,7 @@
 import { Failure } from "../lib/cluster.js";
 import { h } from "../lib/dom.js";
 import { reload } from "../lib/follow.js";
-import { bytes, encode, starting, text } from "../lib/keys.js";
+import { bytes, starting, text } from "../lib/keys.js";
 import { URGENCY, asCommand, empty, facts, link, section, state, time } from "../lib/parts.js";
 import { condition, conditionOf, conditionState, problemsOf } from "../lib/problems.js";
 import { Table } from "../lib/table.js";

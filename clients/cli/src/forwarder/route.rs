@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use tenure_client::{Election, ObserverEvent};
+use tenure_client::{Election, Error, ObserverEvent};
 use tenure_health::strip_brackets;
 use tenure_proto::registry::normalize_host;
 use tenure_proto::tenure::v1::election_term::End;
@@ -15,6 +15,8 @@ use crate::output::warn;
 
 /// Pause after a refusal, which an operator can end.
 const REFUSAL_PAUSE: Duration = Duration::from_secs(2);
+/// Interval at which the contact with the cluster is confirmed.
+const CONTACT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The destination of new connections.
 #[derive(Clone, Default, PartialEq)]
@@ -80,5 +82,23 @@ pub async fn follow(election: &Election, routes: &watch::Sender<Route>) {
             Err(_) => {}
         }
         routes.send_replace(route);
+    }
+}
+
+/// Prints when the election cannot be read and when it can again, because the observer retries in silence.
+/// Never returns.
+pub async fn report_outages(election: &Election) {
+    let mut is_cut_off = false;
+    loop {
+        tokio::time::sleep(CONTACT_INTERVAL).await;
+        let outage = election.leader().await.err().filter(Error::is_temporary);
+        match &outage {
+            Some(error) if !is_cut_off => {
+                warn(&format!("cannot reach the cluster, so the last known leader stays: {error}"));
+            }
+            None if is_cut_off => warn("the cluster responds again"),
+            _ => {}
+        }
+        is_cut_off = outage.is_some();
     }
 }

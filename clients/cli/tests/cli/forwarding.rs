@@ -226,3 +226,14 @@ fn unusable_flags_are_refused_before_the_campaign() {
         assert!(actual == code && message.contains(text), "{flags}: {actual} {message}");
     }
 }
+
+#[test]
+#[ignore = "takes too long for the default run"]
+fn forwarder_says_when_it_has_lost_the_cluster() {
+    let mut setup = Setup::start();
+    let _forwarder = setup.forward("");
+    setup.server.kill();
+    setup.wait_for_log("forwarder", "the last known leader stays");
+    setup.server.restart();
+    setup.wait_for_log("forwarder", "responds again");
+}
