@@ -78,6 +78,7 @@ pub enum OnceOutcome<T> {
 
 /// The result of [`Once::start`].
 #[must_use = "the slot is already marked as started, so run the job or the slot is skipped"]
+#[allow(clippy::large_enum_variant, reason = "a box would change the released type")]
 pub enum Start {
     /// This caller must run the job now.
     Started(Box<Started>),
