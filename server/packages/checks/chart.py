@@ -43,7 +43,7 @@ CASES = [
     (f"{COPY},backup.claim=b", True, 'claimName: "b"'),
     (f"{COPY},backup.copy.secret=login", True, 'name: "login"'),
     (f"{COPY},backup.copy.image=", False, "backup.copy.image must name"),
-    (f"{BACKUP},backup.copy.comand=send", False, "comand"),
+    (f"{BACKUP},backup.copy.program=send", False, "program"),
     (f"{BACKUP},backup.copy=null", True, 'claimName: "b"'),
     (FETCH, True, '["/bin/sh", "-c", "fetch", "sh", "/backups/a.db"]'),
     (f"{FETCH},backup.claim=b", True, '!claimName: "b"'),
