@@ -1,7 +1,8 @@
 //! Sets every field of every method to its extremes: over gRPC and JSON, as an anonymous caller, a
 //! limited user and root. The cases come from the protobuf descriptors, so a new method or field is
 //! covered without a change here. The seed chooses their order, their text and the member.
-//! `TENURE_METHODS=N` tests only so many methods, which the seed chooses too.
+//! `TENURE_METHODS=N` tests only so many methods, which the seed chooses too, and
+//! `TENURE_SERVICE=Jobs` only those of one service.
 //!
 //! | file      | content                                                          |
 //! |-----------|------------------------------------------------------------------|
@@ -43,8 +44,8 @@ const FLAGS: [&str; 6] = [
 
 /// Methods without a request that succeeds in this cluster. For all others, the fixture must provide
 /// one, or the extremes would be refused before they reach anything.
-const NEVER_SUCCEEDING: [&str; 2] =
-    ["etcdserverpb.Cluster.MemberPromote", "etcdserverpb.Maintenance.Downgrade"];
+const NEVER_SUCCEEDING: [&str; 3] =
+    ["etcdserverpb.Cluster.MemberPromote", "etcdserverpb.Maintenance.Downgrade", "tenure.v1.Jobs.Trigger"];
 
 fn public_methods() -> Vec<MethodDescriptor> {
     let pool = DescriptorPool::decode(tenure_proto::DESCRIPTORS).unwrap();
@@ -112,6 +113,9 @@ async fn members_survive_the_extremes_of_every_field() {
     let mut users = Users::create(&members[0]);
 
     let mut methods = public_methods();
+    if let Ok(service) = std::env::var("TENURE_SERVICE") {
+        methods.retain(|method| method.parent_service().name() == service);
+    }
     methods.shuffle(&mut rng);
     if let Ok(count) = std::env::var("TENURE_METHODS") {
         methods.truncate(count.parse().expect("TENURE_METHODS must be a whole number"));

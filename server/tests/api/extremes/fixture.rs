@@ -216,6 +216,12 @@ impl Fixture {
 
         if self.method.name() == "Finish" {
             self.call(leader, "/v1/jobs/start", "tenure.v1.StartJobRequest", token);
+        } else if ["Pause", "Trigger"].contains(&self.method.name()) {
+            let trigger = json!({ "slot": 1, "cron": "@yearly" });
+            let start = json!({ "name": self.name, "token": self.values["token"], "trigger": trigger });
+            leader.call("/v1/jobs/start", &start, token);
+            let job = leader.call("/v1/jobs/inspect", &json!({ "name": self.name }), token);
+            self.set(&["JobCondition.version"], &job["schedule"]["version"]);
         }
     }
 }
@@ -236,7 +242,7 @@ fn defaults(name: &str) -> HashMap<&'static str, Value> {
         (json!("LOCK_MODE_SHARED"), "ConvertLockRequest.mode"),
         (
             json!({}),
-            "locks registration endpoints heartbeats services policy leader perm create_request request_put trigger schedule",
+            "locks registration endpoints heartbeats services policy leader perm create_request request_put trigger schedule condition",
         ),
         (Value::Null, "LeaseGrantRequest.ID HealthCheckRequest.service Registration.session"),
     ];
