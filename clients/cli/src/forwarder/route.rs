@@ -1,6 +1,7 @@
 //! Follows the term of an election. While no member responds, the last term stays, because its leader
 //! may well keep working.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use tenure_client::{Election, Error, ObserverEvent};
@@ -50,8 +51,7 @@ pub async fn follow(election: &Election, routes: &watch::Sender<Route>) {
             // After a reconnect, the observer also reports the terms that have ended meanwhile.
             Ok(ObserverEvent::Started(term)) if term.end() == End::Running => {
                 let host = term.leader.and_then(|mut leader| leader.labels.remove("host"));
-                let other_host =
-                    host.filter(|host| normalize_host(host) != normalize_host(&labels::hostname()));
+                let other_host = host.filter(|host| !is_this_host(host));
                 Route { token: term.token, value: term.value, other_host }
             }
             Ok(ObserverEvent::Proclaimed(proclaimed)) => {
@@ -83,6 +83,13 @@ pub async fn follow(election: &Election, routes: &watch::Sender<Route>) {
         }
         routes.send_replace(route);
     }
+}
+
+/// Returns whether a leader's label names this host. Processes on one machine may name loopback addresses.
+fn is_this_host(label: &str) -> bool {
+    let host = normalize_host(label);
+    let is_loopback = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
+    is_loopback || host == normalize_host(&labels::hostname())
 }
 
 /// Prints when the election cannot be read and when it can again, because the observer retries in silence.

@@ -100,7 +100,7 @@ fn connection_waits_for_a_leader_and_its_server_and_may_be_half_closed() {
     let mut early = connect(port);
 
     let server_port = free_ports(&[0]);
-    let _leader = setup.stand("a", server_port, "");
+    let _leader = setup.stand("a", server_port, "--label host=127.0.0.11");
     setup.wait_for_log("forwarder", &format!("forwarding to 127.0.0.1, port {server_port}"));
     serve(server_port, b'a');
 
