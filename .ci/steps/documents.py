@@ -204,6 +204,18 @@ func main() {
 }
 """
 
+GO_JOB = """
+package main
+import ("context"; "fmt"; "time"; tenure "example.org/tenure.git/clients/go")
+func bill(context.Context, time.Time) error { fmt.Println("billed"); return nil }
+func main() {
+    ctx := context.Background()
+    db, _ := tenure.Open("127.0.0.1:2379")
+    BLOCK
+    panic(err)
+}
+"""
+
 GO_SERVICE = """
 package main
 import ("context"; "fmt"; "time"; tenure "example.org/tenure.git/clients/go")
@@ -378,6 +390,9 @@ PAGES = {
                 template=GO_KEYS,
                 gap=("// Every change", 'fmt.Printf("%v %v %s %v\\n", result, pairs, change, err)'),
                 trigger="curl -sX PUT 127.0.0.1:2379/v1/keys/todo/8",
+            ),
+            "tenure.Schedule": Program(
+                "billed", template=GO_JOB, trigger="target/debug/tenure job trigger bills || true"
             ),
             "db.Register": Program("found port 8080", template=GO_SERVICE),
             "term.Handover()": Program("handing over to n2", template=GO_HANDOVER),
