@@ -132,6 +132,9 @@ class Cell:
             return {instance["registration"]["id"] for instance in found.get("instances", [])}
 
         state = self.stage.call("/v1/elections/leader", name=self.name, detail=True)
+        # A candidate that is stopped before its election has no term whose end could be reported.
+        if state.get("vacant") and state.get("candidates"):
+            return {"a candidate that is not elected yet"}
         leader = [] if state.get("vacant") else [state["term"]["leader"]]
         return {candidate["id"] for candidate in [*leader, *state.get("candidates", [])]}
 
