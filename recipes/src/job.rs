@@ -12,7 +12,7 @@
 //! | `stored`                | the keys of a job, and their conditional write                  |
 //! | `calls`                 | the start and the result of a run                               |
 //! | `runners`               | the processes that wait for a job, and their turns              |
-//! | `control`, `retire`     | what operators see and do                                       |
+//! | `control`, `retire`     | the status of a schedule, and the actions of operators          |
 
 mod agenda;
 mod calendar;

@@ -1,4 +1,4 @@
-//! What operators see of a schedule, and how they trigger, pause and resume a job.
+//! Describes and lists schedules, and triggers, pauses and resumes jobs.
 
 use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_proto::tenure::v1::{

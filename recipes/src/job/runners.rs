@@ -47,7 +47,7 @@ pub struct Turn {
     pub is_own: bool,
 }
 
-/// What a runner has to do now, and what can change that.
+/// A runner's current turn, with the time and the keys that can end it.
 #[derive(Debug)]
 pub struct Outlook {
     /// `None` if no work is due, or the job's lock is held.

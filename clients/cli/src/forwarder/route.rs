@@ -24,7 +24,7 @@ const CONTACT_INTERVAL: Duration = Duration::from_secs(10);
 pub struct Route {
     /// The fencing token of the term; 0 during a vacancy.
     pub token: i64,
-    /// What the leader has published, if anything.
+    /// The leader's published value; empty if it has none.
     pub value: String,
     /// The name of the leader's host, if it has given one and that is not this host's.
     pub other_host: Option<String>,
