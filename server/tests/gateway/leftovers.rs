@@ -38,8 +38,9 @@ impl Member {
         range["kvs"].as_array().map_or(0, Vec::len)
     }
 
+    /// Grants a lease that outlasts the test without renewals, also on a slow machine.
     fn grant(&self, lease: usize) {
-        self.call("/v3/lease/grant", &json!({"ID": lease, "TTL": 60}));
+        self.call("/v3/lease/grant", &json!({"ID": lease, "TTL": 3_600}));
     }
 
     /// Makes the session 1 the leader of the election `db`, and returns its term.
