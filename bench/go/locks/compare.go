@@ -10,7 +10,6 @@ import (
 	"os"
 	"runtime/pprof"
 	"slices"
-	"time"
 
 	"example.org/tenure.git/bench/go/internal/servers"
 )
@@ -34,7 +33,7 @@ func compare(ctx context.Context, s *settings, progress io.Writer) (_ *report, e
 
 	var clusters []*cluster
 	for _, system := range s.systems {
-		fmt.Fprintf(progress, "starting %s, then warming it up for %v\n", system, system.warmup)
+		fmt.Fprintf(progress, "starting %s, then warming it up for at most %v\n", system, system.warmup)
 		c := &cluster{system: system, allEndpoints: s.allEndpoints}
 		if c.Cluster, err = servers.Plan(s.dir, c.name, s.members); err != nil {
 			return nil, err
@@ -50,7 +49,7 @@ func compare(ctx context.Context, s *settings, progress io.Writer) (_ *report, e
 			}
 			defer c.driver.stop()
 		}
-		if err := warmUp(ctx, c, s.workloads); err != nil {
+		if err := warmUp(ctx, c, s.workloads, progress); err != nil {
 			return nil, err
 		}
 		clusters = append(clusters, c)
@@ -69,19 +68,6 @@ func compare(ctx context.Context, s *settings, progress io.Writer) (_ *report, e
 		defer pprof.StopCPUProfile()
 	}
 	return runRounds(ctx, s, clusters, progress)
-}
-
-func warmUp(ctx context.Context, c *cluster, workloads []workload) error {
-	if c.warmup == 0 {
-		return nil
-	}
-
-	for _, workload := range workloads {
-		if _, err := workload.measure(ctx, c, 0, c.warmup/time.Duration(len(workloads))); err != nil {
-			return fmt.Errorf("%s failed in the warm-up of workload %s: %w", c.name, workload, err)
-		}
-	}
-	return nil
 }
 
 func runRounds(ctx context.Context, s *settings, clusters []*cluster, progress io.Writer) (*report, error) {

@@ -54,7 +54,8 @@ func parseFlags(arguments []string, output io.Writer) (*settings, error) {
 	flags.IntVar(&s.rounds, "rounds", 6, "measurements per system and workload")
 	flags.DurationVar(&s.duration, "duration", 2*time.Second, "length of one measurement")
 	flags.DurationVar(&s.warmup, "warmup", 6*time.Second, "unmeasured load per system, divided among the workloads")
-	flags.DurationVar(&s.jvmWarmup, "jvm-warmup", 36*time.Second, "the same for ZooKeeper, whose code is compiled while it runs")
+	flags.DurationVar(&s.jvmWarmup, "jvm-warmup", 2*time.Minute,
+		"longest warm-up of ZooKeeper, which ends once three rounds of 6 s agree within 10 %")
 	flags.DurationVar(&s.redisRetry, "redis-retry", 10*time.Millisecond, "pause between attempts on a busy Redis lock")
 	flags.BoolVar(&s.allEndpoints, "all-endpoints", false, "give each client of a workload all members instead of one")
 	flags.BoolVar(&s.sites, "sites", false, "instead of the workloads, measure three members at three sites, and with one that hangs")

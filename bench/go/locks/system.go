@@ -18,6 +18,8 @@ const sessionTTL = 15 * time.Second
 type system struct {
 	name   string
 	warmup time.Duration
+	// compiles is set if the server compiles its code while it runs. warmup is then an upper limit.
+	compiles bool
 	// installed returns an error that says how to get a missing server.
 	installed func() error
 	command   servers.Command

@@ -34,8 +34,9 @@ admin.enableServer=false
 
 func zookeeperSystem(s *settings) system {
 	return system{
-		name:   "zookeeper",
-		warmup: s.jvmWarmup,
+		name:     "zookeeper",
+		warmup:   s.jvmWarmup,
+		compiles: true,
 		installed: func() error {
 			if _, err := os.Stat(s.zookeeperJar); err != nil {
 				return fmt.Errorf("%w; install the Debian package zookeeper or set --zookeeper-jar", err)
