@@ -11,6 +11,8 @@ import {
   setTimeout,
 } from "node:timers";
 
+import { inBackground } from "./background.js";
+
 /** Node fires longer timers at once. */
 const TIMER_MAX_MS = 2 ** 31 - 1;
 /** The least jump of the wall clock that counts as a suspend. */
@@ -36,19 +38,50 @@ export function now(): number {
   }
 }
 
-/** Calls `action` after a delay of any length, never early. Returns a function that cancels it. */
+interface Delay {
+  /** A time of the monotonic clock. */
+  readonly due: number;
+  readonly action: () => void;
+  timer: NodeJS.Timeout | undefined;
+}
+
+/** The delays without a timer of their own. Most limit a call, and are cancelled before they get one. */
+const unarmed = new Set<Delay>();
+/** Fires no later than the first of those is due. */
+let alarm: Delay | undefined;
+
+/**
+ * Calls `action` after a delay of any length, never early, and outside the caller's asynchronous context.
+ * Returns a function that cancels it.
+ */
 export function after(delayMs: number, action: () => void): () => void {
   if (delayMs === Infinity) return () => {};
 
-  const due = now() + delayMs;
-  let timer: NodeJS.Timeout;
-  const arm = (ms: number): void => {
-    const fire = (): void => (now() >= due ? action() : arm(due - now()));
-    timer = setTimeout(fire, Math.min(Math.max(Math.ceil(ms), 1), TIMER_MAX_MS)).unref();
-  };
+  const delay: Delay = { due: performance.now() + delayMs, action, timer: undefined };
+  unarmed.add(delay);
+  if (!alarm || delay.due < alarm.due) {
+    clearTimeout(alarm?.timer);
+    alarm = { due: delay.due, action: onAlarm, timer: undefined };
+    inBackground(() => arm(alarm!));
+  }
+  return () => unarmed.delete(delay) || clearTimeout(delay.timer);
+}
 
-  arm(delayMs);
-  return () => clearTimeout(timer);
+function onAlarm(): void {
+  alarm = undefined;
+  const delays = [...unarmed].sort((one, other) => one.due - other.due);
+  // An action may cancel a later delay.
+  for (const delay of delays) if (unarmed.delete(delay)) runOrArm(delay);
+}
+
+function runOrArm(delay: Delay): void {
+  if (performance.now() >= delay.due) delay.action();
+  else arm(delay);
+}
+
+function arm(delay: Delay): void {
+  const ms = Math.ceil(delay.due - performance.now());
+  delay.timer = setTimeout(runOrArm, Math.min(Math.max(ms, 1), TIMER_MAX_MS), delay).unref();
 }
 
 /**

@@ -18,16 +18,6 @@ export class LostError extends TenureError {
   override name = "LostError";
 }
 
-/** Returns a `LostError` for each release. It is rarely thrown, and capturing a stack is slow. */
-export function lostWithoutStack(message: string): LostError {
-  const limit = Error.stackTraceLimit;
-  // Unlike an assignment, this does not throw if the built-in objects are frozen.
-  Reflect.set(Error, "stackTraceLimit", 0);
-  const error = new LostError(message);
-  Reflect.set(Error, "stackTraceLimit", limit);
-  return error;
-}
-
 /** Code under a lock has requested that lock again, and would have waited for itself. */
 export class DeadlockError extends TenureError {
   override name = "DeadlockError";

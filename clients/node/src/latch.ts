@@ -5,25 +5,45 @@ import { after, afterReading } from "./clock.js";
 /** An event that happens at most once. */
 export class Latch {
   isSet = false;
-  /** The error that an operation throws if this latch stops it. */
-  reason: unknown;
+  #reason: unknown;
+  #createReason: (() => unknown) | undefined;
   /** Created on first use, because most latches of a call have no listener. */
   #listeners: Set<(reason: unknown) => void> | undefined;
+
+  /** The error that an operation throws if this latch stops it. */
+  get reason(): unknown {
+    return this.#createReason ? (this.#reason ??= this.#createReason()) : this.#reason;
+  }
 
   set(reason?: unknown): void {
     if (this.isSet) return;
     this.isSet = true;
-    this.reason = reason;
+    this.#reason = reason;
 
-    this.#listeners?.forEach((listener) => listener(reason));
+    this.#listeners?.forEach((listener) => listener(this.reason));
     this.#listeners = undefined;
+  }
+
+  /** Works like `set`, but creates the reason only when it is read, because an error is slow to create. */
+  setLazily(createReason: () => unknown): void {
+    if (this.isSet) return;
+    this.#createReason = createReason;
+    this.set();
   }
 
   /** Calls `listener` when the latch is set, or now if it is. Returns a function that unsubscribes. */
   onSet(listener: (reason: unknown) => void): () => void {
+    this.subscribe(listener);
+    return () => this.unsubscribe(listener);
+  }
+
+  subscribe(listener: (reason: unknown) => void): void {
     if (this.isSet) listener(this.reason);
     else (this.#listeners ??= new Set()).add(listener);
-    return () => void this.#listeners?.delete(listener);
+  }
+
+  unsubscribe(listener: (reason: unknown) => void): void {
+    this.#listeners?.delete(listener);
   }
 }
 
@@ -60,22 +80,22 @@ export function throwIfStopped(stops: Stops): void {
 }
 
 export function onAny(stops: Stops, listener: (reason: unknown) => void): () => void {
-  const subscriptions = stops.map((stop) => stop.onSet(listener));
-  return () => subscriptions.forEach((unsubscribe) => unsubscribe());
+  for (const stop of stops) stop.subscribe(listener);
+  return () => {
+    for (const stop of stops) stop.unsubscribe(listener);
+  };
 }
 
 /** Waits until a latch is set or the time is over. Returns whether one is set. */
 export async function waitAny(latches: Stops, timeoutMs = Infinity, timer = after): Promise<boolean> {
   if (isStopped(latches)) return true;
 
-  const cleanups: (() => void)[] = [];
-  await new Promise<unknown>((resolve) => {
-    cleanups.push(
-      onAny(latches, resolve),
-      timer(timeoutMs, () => resolve(undefined)),
-    );
-  });
-  for (const cleanup of cleanups) cleanup();
+  const { promise, resolve } = Promise.withResolvers<unknown>();
+  const unsubscribe = onAny(latches, resolve);
+  const cancelTimer = timer(timeoutMs, () => resolve(undefined));
+  await promise;
+  unsubscribe();
+  cancelTimer();
   return isStopped(latches);
 }
 

@@ -166,3 +166,18 @@ for (const failure of ["hangs", "is refused"]) {
     await connect(t).locks.acquire(name, { waitMs: 30_000 });
   });
 }
+
+test("an owner id is used again, unless an attempt with it may still arrive", async (t) => {
+  let failures = 0;
+  const endpoint = await proxy(t, (path, response) => {
+    return path.endsWith("/acquire") && failures-- > 0 && refuse(response, "elsewhere", "", "unknown");
+  });
+  const { locks } = connect(t, endpoint, { ttlMs: 600_000 });
+  const name = unique();
+  // The key of a guard ends with the owner id.
+  const takeKey = (): Promise<string> => locks.request(name, (lock) => lock.guard.split("=")[0]!);
+
+  await until(async () => (await takeKey()) === (await takeKey()));
+  failures = 1;
+  assert.notEqual(await takeKey(), await takeKey());
+});

@@ -14,7 +14,7 @@ import {
 import { isStopped, join, Latch, type Stops, throwIfStopped, waitAny } from "../latch.js";
 import { Chooser } from "./chooser.js";
 import { Follower } from "./following.js";
-import type { Limits, Member } from "./member.js";
+import type { Exchange, Limits, Member } from "./member.js";
 import { Members } from "./members.js";
 import { decode, Fault, type Message, type Reply, WrongCluster } from "./response.js";
 import type { Settings } from "./settings.js";
@@ -126,43 +126,60 @@ export class Cluster {
    * while this attempt stays open. After a `Fault`, the next call goes where it should.
    */
   async attempt<T>(path: string, request: object, attempt: Attempt): Promise<Timed<T>> {
-    const preparation = new Stopwatch();
-    const member = await this.members.pick(attempt);
-    const giveUp = attempt.giveUp + preparation.busyMs;
+    const body = JSON.stringify(request);
+    let { giveUp } = attempt;
+    let member = this.members.pick();
+    if (!member) {
+      const lookup = new Stopwatch();
+      member = await this.members.awaitFirstLookup(attempt);
+      giveUp += lookup.busyMs;
+    }
+
     const settled = new Latch();
     const stops = [...attempt.stops, settled];
+    const { promise: response, resolve, reject } = Promise.withResolvers<Timed<T>>();
+    let isRepeated = false;
+    const repeat = (): void => {
+      isRepeated = true;
+      // The limit applies out here, so that the new member is not blamed for the time already spent.
+      const timeOut = (): void => reject(new Fault(`${member.name}: no response`, true));
+      settled.onSet(afterReading(giveUp - now(), timeOut));
+      this.#retry<T>(path, request, attempt, stops, Infinity).then(resolve, reject);
+    };
 
-    return new Promise<Timed<T>>((resolve, reject) => {
-      let isRepeated = false;
-      const repeat = (): void => {
-        isRepeated = true;
-        // The limit applies out here, so that the new member is not blamed for the time already spent.
-        const timeOut = (): void => reject(new Fault(`${member.name}: no response`, true));
-        settled.onSet(afterReading(giveUp - now(), timeOut));
-        this.#retry<T>(path, request, attempt, stops, Infinity).then(resolve, reject);
-      };
-
-      settled.onSet(this.chooser.watch(member, Boolean(attempt.stream)));
-      if (!attempt.atMostOnce && !attempt.stream) settled.onSet(member.silent.onSet(repeat));
-      const first = this.#attemptAt<T>(member, path, request, { ...attempt, giveUp, stops });
-      first.then(resolve, (error: unknown) => isRepeated || reject(error));
-    }).finally(() => settled.set());
+    const endWatch = this.chooser.watch(member, Boolean(attempt.stream));
+    const ignoreSilence = attempt.atMostOnce || attempt.stream ? undefined : member.silent.onSet(repeat);
+    const exchange = { path, headers: {}, body, giveUp, timeoutMs: attempt.timeoutMs, stops };
+    this.#attemptAt<T>(member, exchange, attempt).then(
+      resolve,
+      (error: unknown) => isRepeated || reject(error),
+    );
+    try {
+      return await response;
+    } finally {
+      endWatch();
+      ignoreSilence?.();
+      settled.set();
+    }
   }
 
-  async #attemptAt<T>(member: Member, path: string, request: object, attempt: Attempt): Promise<Timed<T>> {
+  async #attemptAt<T>(member: Member, exchange: Exchange, attempt: Attempt): Promise<Timed<T>> {
     const timeline = this.timeline;
-    const preparation = new Stopwatch();
     let login = timeline.login;
     attempt.onAttempt?.();
 
     try {
-      if (this.settings.credentials) login ??= await this.#awaitLogin(member, timeline, attempt);
-      const limits = { ...attempt, giveUp: attempt.giveUp + preparation.busyMs };
+      if (this.settings.credentials && !login) {
+        const preparation = new Stopwatch();
+        login = await this.#awaitLogin(member, timeline, exchange);
+        exchange.giveUp += preparation.busyMs;
+      }
+      Object.assign(exchange.headers, login);
       const sent = new Stopwatch();
-      const response = await this.#exchange(member, timeline, path, request, { ...login }, limits);
+      const response = await this.#exchange(member, timeline, exchange, attempt);
 
       this.chooser.onSuccess(member, sent.idleMs, response.header?.raft_term);
-      if (OPENINGS.has(path)) this.split.look();
+      if (OPENINGS.has(exchange.path)) this.split.look();
       this.lastFailure = "no response";
       return Object.assign(response as T & Message, { sent });
     } catch (error) {
@@ -237,7 +254,15 @@ export class Cluster {
 
       try {
         const timeoutMs = options.atMostOnce ? Infinity : this.#attemptTimeout(rounds);
-        return await this.attempt<T>(path, request, { ...options, giveUp, timeoutMs, stops, faults });
+        const { atMostOnce, onAttempt } = options;
+        return await this.attempt<T>(path, request, {
+          atMostOnce,
+          onAttempt,
+          giveUp,
+          timeoutMs,
+          stops,
+          faults,
+        });
       } catch (error) {
         if (!(error instanceof Fault)) throw error;
         throwIfStopped(stops);
@@ -295,13 +320,15 @@ export class Cluster {
   async #exchange(
     member: Member,
     timeline: Timeline,
-    path: string,
-    request: object,
-    headers: Record<string, string>,
-    attempt: Attempt,
+    exchange: Exchange,
+    attempt?: Attempt,
   ): Promise<Message> {
+    Object.assign(exchange.headers, timeline.headers());
     try {
-      return await this.#send(member, timeline, path, request, headers, attempt);
+      if (attempt?.stream) {
+        return await this.#readStream(member, timeline, exchange, attempt.stream, attempt.faults);
+      }
+      return this.#accept(timeline, await member.send(exchange));
     } catch (error) {
       if (!(error instanceof WrongCluster)) throw error;
 
@@ -311,24 +338,19 @@ export class Cluster {
     }
   }
 
-  async #send(
+  async #readStream(
     member: Member,
     timeline: Timeline,
-    path: string,
-    request: object,
-    headers: Record<string, string>,
-    attempt: Attempt,
-  ): Promise<Message> {
-    Object.assign(headers, timeline.headers());
-    const { giveUp, timeoutMs, stops, stream } = attempt;
-    const exchange = { path, headers, body: JSON.stringify(request), giveUp, timeoutMs, stops };
-    if (!stream) return this.#accept(timeline, await member.send(exchange));
-
+    exchange: Exchange,
+    stream: Stream<Message>,
+    faults: Attempt["faults"],
+  ): Promise<never> {
+    const { path, headers, stops } = exchange;
     // Makes a member without a Raft leader end the stream.
     headers["grpc-metadata-hasleader"] = "true";
     const onLine = (body: string): void => {
       stream.onMessage(this.#accept(timeline, { status: 200, headers: {}, body }));
-      attempt.faults?.clear();
+      faults?.clear();
     };
     const reply = await member.send({
       ...exchange,
@@ -374,9 +396,10 @@ export class Cluster {
 
   async #logIn(member: Member, timeline: Timeline): Promise<Record<string, string>> {
     const limits = { giveUp: Infinity, timeoutMs: 2 * ATTEMPT_MS, stops: [] };
-    const request = { ...this.settings.credentials };
+    const body = JSON.stringify(this.settings.credentials);
+    const exchange = { path: "/v3/auth/authenticate", headers: {}, body, ...limits };
     try {
-      const response = await this.#exchange(member, timeline, "/v3/auth/authenticate", request, {}, limits);
+      const response = await this.#exchange(member, timeline, exchange);
       timeline.login = { authorization: (response as { token?: string }).token ?? "" };
       this.hasLoggedIn = true;
     } catch (error) {

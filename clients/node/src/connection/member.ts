@@ -7,10 +7,10 @@ import tls from "node:tls";
 import { afterReading, now, Stopwatch } from "../clock.js";
 import { Latch, onAny, type Stops, throwIfStopped } from "../latch.js";
 import { authority, type Endpoint } from "./endpoint.js";
+import { Pool } from "./pool.js";
 import { Fault, type Reply } from "./response.js";
 import type { Settings } from "./settings.js";
 
-const IDLE_MS = 20_000;
 const CONNECT_MS = 3000;
 /** Below the greatest length of a string. */
 const BODY_MAX = 256 << 20;
@@ -47,7 +47,7 @@ export class Member {
   successes = 0;
   /** It has refused the pinned cluster ID, and has not been found harmless since. */
   isSuspect = false;
-  readonly #agent = new http.Agent({ keepAlive: true, maxFreeSockets: 32, timeout: IDLE_MS });
+  readonly #pool: Pool;
 
   constructor(
     readonly endpoint: Endpoint,
@@ -56,7 +56,7 @@ export class Member {
     settings: Settings,
   ) {
     this.name = authority(endpoint.host, endpoint.port);
-    Object.assign(this.#agent, { createConnection: () => this.#connect(settings).setNoDelay() });
+    this.#pool = new Pool(() => this.#connect(settings));
   }
 
   /** The endpoint, with the IP address if it has a name. */
@@ -68,65 +68,67 @@ export class Member {
   async send(exchange: Exchange): Promise<Reply> {
     const { path, giveUp, stops, stream } = exchange;
     throwIfStopped(stops);
-    const headers = { ...exchange.headers, host: this.name, ...HEADERS };
-    const request = http.request({ agent: this.#agent, method: "POST", path, headers });
+    const headers = Object.assign({ host: this.name }, exchange.headers, HEADERS);
+    const request = http.request({ agent: this.#pool, method: "POST", path, headers });
     const stopwatch = new Stopwatch();
+    const { promise: reply, resolve, reject } = Promise.withResolvers<Reply | undefined>();
     let isSent = false;
-    let cancelTimer = (): void => {};
-    const subscriptions: (() => void)[] = [];
+    let cancelTimer: (() => void) | undefined;
+
+    const expectData = (ms: number): void => {
+      cancelTimer?.();
+      const leftMs = giveUp + stopwatch.busyMs - now();
+      cancelTimer = afterReading(Math.min(ms, leftMs), () => reject(new Fault("no response", isSent)));
+    };
+    const onConnected = (): void => {
+      isSent = true;
+      expectData(exchange.timeoutMs);
+    };
+    const onError = (error: Error): void => {
+      // Node refuses an idle connection that has unread data, which says nothing about the member.
+      if (request.reusedSocket && !isSent) resolve(undefined);
+      else reject(faultOf(error, request.socket, isSent));
+    };
+
+    const ignoreStops = onAny(stops, reject);
+    const ignoreSilence = this.silent.onSet((fault) => isSent || reject(fault));
+    request.on("error", onError);
+    request.on(
+      "close",
+      () => request.socket?.destroyed && setImmediate(onError, new Error("connection closed")),
+    );
+    request.on("socket", (socket) => {
+      if (!socket.connecting) return onConnected();
+
+      const expectHandshake = (): void => expectData(Math.min(exchange.timeoutMs, CONNECT_MS));
+      expectHandshake();
+      socket.once("connect", expectHandshake);
+      socket.once(this.endpoint.tlsName ? "secureConnect" : "connect", onConnected);
+    });
+    request.on("response", (response) => {
+      this.answeredAt = now();
+      response.on("error", onError);
+      response.on("data", () => {
+        if (!request.destroyed && !response.complete) expectData(stream?.silenceMs ?? exchange.timeoutMs);
+      });
+      read(response, response.statusCode === 200 ? stream?.onLine : undefined, resolve, reject);
+    });
 
     try {
-      return await new Promise<Reply>((resolve, reject) => {
-        const expectData = (ms: number): void => {
-          cancelTimer();
-          const leftMs = giveUp + stopwatch.busyMs - now();
-          cancelTimer = afterReading(Math.min(ms, leftMs), () => reject(new Fault("no response", isSent)));
-        };
-        const onConnected = (): void => {
-          isSent = true;
-          expectData(exchange.timeoutMs);
-        };
-        const onError = (error: Error): void => reject(faultOf(error, request.socket, isSent));
-
-        subscriptions.push(
-          onAny(stops, reject),
-          this.silent.onSet((fault) => isSent || reject(fault)),
-        );
-        request.on("error", onError);
-        request.on(
-          "close",
-          () => request.socket?.destroyed && setImmediate(onError, new Error("connection closed")),
-        );
-        request.on("socket", (socket) => {
-          socket.unref();
-          if (!socket.connecting) return onConnected();
-
-          const expectHandshake = (): void => expectData(Math.min(exchange.timeoutMs, CONNECT_MS));
-          expectHandshake();
-          socket.once("connect", expectHandshake);
-          socket.once(this.endpoint.tlsName ? "secureConnect" : "connect", onConnected);
-        });
-        request.on("response", (response) => {
-          this.answeredAt = now();
-          response.on("error", onError);
-          response.on("data", () => {
-            if (!request.destroyed && !response.complete) expectData(stream?.silenceMs ?? exchange.timeoutMs);
-          });
-          read(response, response.statusCode === 200 ? stream?.onLine : undefined).then(resolve, reject);
-        });
-        request.end(exchange.body);
-      });
+      request.end(exchange.body);
+      return (await reply) ?? (await this.send(exchange));
     } catch (error) {
       request.destroy();
       throw error;
     } finally {
-      cancelTimer();
-      for (const unsubscribe of subscriptions) unsubscribe();
+      cancelTimer?.();
+      ignoreStops();
+      ignoreSilence();
     }
   }
 
   closeIdle(): void {
-    for (const socket of Object.values(this.#agent.freeSockets).flat()) socket?.destroy();
+    this.#pool.closeIdle();
   }
 
   endStreams(): void {
@@ -143,7 +145,7 @@ export class Member {
 
   /** Stops keeping connections. Requests still work, so that a grant can be released late. */
   retire(): void {
-    this.#agent.maxFreeSockets = 0;
+    this.#pool.maxFreeSockets = 0;
     this.closeIdle();
   }
 
@@ -163,27 +165,30 @@ export class Member {
   }
 }
 
-function read(response: http.IncomingMessage, onLine?: (line: string) => void): Promise<Reply> {
-  return new Promise((resolve, reject) => {
-    let body = "";
-    const onData = (chunk: string): void => {
-      body += chunk;
-      try {
-        if (body.length > BODY_MAX) throw new Fault("the response is too large", true);
-        if (!onLine || !chunk.includes("\n")) return;
+function read(
+  response: http.IncomingMessage,
+  onLine: ((line: string) => void) | undefined,
+  resolve: (reply: Reply) => void,
+  reject: (error: unknown) => void,
+): void {
+  let body = "";
+  const onData = (chunk: string): void => {
+    body += chunk;
+    try {
+      if (body.length > BODY_MAX) throw new Fault("the response is too large", true);
+      if (!onLine || !chunk.includes("\n")) return;
 
-        const lines = body.split("\n");
-        body = lines.pop() ?? "";
-        for (const line of lines) if (line.trim()) onLine(line);
-      } catch (error) {
-        response.off("data", onData);
-        reject(error);
-      }
-    };
+      const lines = body.split("\n");
+      body = lines.pop() ?? "";
+      for (const line of lines) if (line.trim()) onLine(line);
+    } catch (error) {
+      response.off("data", onData);
+      reject(error);
+    }
+  };
 
-    response.setEncoding("utf8").on("data", onData);
-    response.on("end", () => resolve({ status: response.statusCode ?? 0, headers: response.headers, body }));
-  });
+  response.setEncoding("utf8").on("data", onData);
+  response.on("end", () => resolve({ status: response.statusCode ?? 0, headers: response.headers, body }));
 }
 
 function faultOf(error: NodeJS.ErrnoException, socket: net.Socket | null, isSent: boolean): Fault {

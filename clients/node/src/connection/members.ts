@@ -30,12 +30,15 @@ export class Members {
     this.current = this.all[0]!;
   }
 
-  /** Returns the current member, after waiting for the first lookup of its name. */
-  async pick({ giveUp, timeoutMs, stops }: Limits): Promise<Member> {
+  /** Returns the current member, unless it needs `awaitFirstLookup`. */
+  pick(): Member | undefined {
     if (this.#lookups.size === 0) this.#resolveAll();
-    const member = this.current;
-    if (member.address) return member;
+    return this.current.address ? this.current : undefined;
+  }
 
+  /** Returns the current member, after waiting for the first lookup of its name. */
+  async awaitFirstLookup({ giveUp, timeoutMs, stops }: Limits): Promise<Member> {
+    const member = this.current;
     const waitMs = Math.min(giveUp - now(), timeoutMs, LOOKUP_WAIT_MS);
     const failure = await join(this.#lookups.get(member.endpoint)!.failure, stops, waitMs);
     if (this.current.address) return this.current;

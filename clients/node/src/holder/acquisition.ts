@@ -4,8 +4,8 @@ import { inBackground } from "../background.js";
 import { backoff, now } from "../clock.js";
 import { ATTEMPT_MS } from "../connection/cluster.js";
 import { type Message, revisionOf } from "../connection/response.js";
-import { BusyError, isOutage, isRefusal, LostError, lostWithoutStack } from "../errors.js";
-import { Latch, onAny, type Stops, throwIfStopped, waitAny } from "../latch.js";
+import { BusyError, isOutage, isRefusal, LostError } from "../errors.js";
+import { Latch, type Stops, throwIfStopped, waitAny } from "../latch.js";
 import { describe } from "../text.js";
 import type { Grace } from "./grace.js";
 import type { LiveRank, Reading } from "./rank.js";
@@ -98,12 +98,17 @@ export class Acquisition {
     this.subject = isLock ? `lock ${claim.name}` : `the term of ${claim.candidate} in ${claim.name}`;
     this.#id = session.add(this);
     this.#owner = isLock ? (session.spareOwners.pop() ?? this.#id) : "";
-    const owner = isLock ? { owner_id: this.#owner } : { candidate_id: claim.candidate };
-    this.#identity = { session_id: session.id, acquisition_id: this.#id, ...owner };
-    this.stopped.onSet(session.loss.onSet((reason) => this.lose(describe(reason))));
-    this.stopped.onSet(onAny([session.cluster.closing, grace.over], () => this.shouldStop()));
-    this.graceEnded.onSet(onAny([this.stopped, grace.over], () => this.graceEnded.set()));
-    this.loss.onSet((reason) => this.stopRequest.set(reason));
+    this.#identity = isLock
+      ? { session_id: session.id, acquisition_id: this.#id, owner_id: this.#owner }
+      : { session_id: session.id, acquisition_id: this.#id, candidate_id: claim.candidate };
+    this.refresh();
+  }
+
+  /** Applies a loss of the session, the closing of the client, and the end of the grace period. */
+  refresh(): void {
+    if (this.stopped.isSet) return;
+    this.shouldStop();
+    if (this.grace.over.isSet) this.graceEnded.set();
   }
 
   remainingMs(): number {
@@ -141,7 +146,14 @@ export class Acquisition {
 
   lose(reason: string): void {
     this.graceEnded.set();
-    if (!this.loss.isSet) this.loss.set(new LostError(`${this.subject} is lost: ${reason}`));
+    if (this.loss.isSet) return;
+    const error = new LostError(`${this.subject} is lost: ${reason}`);
+    this.#invalidate(() => error);
+  }
+
+  #invalidate(createError: () => LostError): void {
+    this.loss.setLazily(createError);
+    this.stopRequest.setLazily(() => this.loss.reason);
   }
 
   /** Waits for the grant, which may be invalid on arrival. Throws `BusyError` at the time `giveUp`. */
@@ -257,17 +269,25 @@ export class Acquisition {
     await waitAny([this.ended], Math.min(patienceMs, limitMs));
   }
 
+  /** Records that nothing is left to send, which frees the id. */
+  forget(): void {
+    if (this.ended.isSet) return;
+    this.session.remove(this.#id);
+    this.ended.set();
+  }
+
   async #end(): Promise<void> {
     const { session, claim, token } = this;
     this.stopped.set();
+    this.graceEnded.set();
     const isHeld = token > 0n && this.remainingMs() > 0;
-    if (!this.loss.isSet) this.loss.set(lostWithoutStack(`${this.subject} was released`));
-    if (this.#attempts === 0) return this.ended.set();
+    this.#invalidate(() => new LostError(`${this.subject} was released`));
+    if (this.#attempts === 0) return this.forget();
 
     // The application had the grant when the session missed its deadline, so its requests to other
     // systems may still be in flight. The lock delay covers those, but an explicit end would count as
     // a release and cancel it, so the grant is left to expire. One that was never used needs no delay.
-    if (this.isEntered && session.isOverdue) return this.ended.set();
+    if (this.isEntered && session.isOverdue) return this.forget();
 
     // Unlike EndAcquisitions, releases run concurrently.
     if (isHeld && claim.kind === "lock") {
@@ -276,7 +296,7 @@ export class Acquisition {
       if (response?.outcome === "RELEASED") {
         // After a single attempt, no request with this owner can still arrive.
         if (this.#attempts === 1) session.spareOwners.push(this.#owner);
-        return this.ended.set();
+        return this.forget();
       }
     }
 

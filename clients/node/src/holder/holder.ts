@@ -3,7 +3,7 @@
 import { after, backoff, now } from "../clock.js";
 import type { Cluster } from "../connection/cluster.js";
 import { DeadlockError, isOutage, isRefusal, LostError, UnavailableError } from "../errors.js";
-import { join, Latch, type Stops, throwIfStopped, waitAny } from "../latch.js";
+import { join, Latch, onAny, type Stops, throwIfStopped, waitAny } from "../latch.js";
 import { Acquisition, type Claim, type LockClaim } from "./acquisition.js";
 import { Grace } from "./grace.js";
 import { enforce } from "./limit.js";
@@ -19,7 +19,11 @@ export class Holder {
   #sessions: Session[] = [];
   #opening: Promise<Session> | undefined;
 
-  constructor(readonly cluster: Cluster) {}
+  constructor(readonly cluster: Cluster) {
+    onAny([cluster.closing, this.grace.over], () => {
+      for (const session of this.#sessions) session.refreshAcquisitions();
+    });
+  }
 
   /** The acquisitions under which code runs. */
   get grants(): Acquisition[] {
@@ -46,7 +50,7 @@ export class Holder {
     const cutoff = new Latch();
     const stops = [...callerStops, this.grace.over, cutoff];
     const outer = claim.kind === "lock" ? currentGrants() : [];
-    cutoff.onSet(this.cluster.closing.onSet(() => void this.#dismissAfter(outer, cutoff)));
+    const ignoreClosing = this.cluster.closing.onSet(() => void this.#dismissAfter(outer, cutoff));
     const cancelCutoff = after(waitMs ? Math.max(waitMs, OVERRUN_MS) + OVERRUN_MS : Infinity, () => {
       cutoff.set(new UnavailableError(`cannot request ${claim.name} in time: ${this.cluster.lastFailure}`));
     });
@@ -59,7 +63,8 @@ export class Holder {
         acquisition = undefined;
         throwIfStopped(stops);
         try {
-          acquisition = new Acquisition(await this.#session(stops), claim, this.grace);
+          const session = this.#currentSession() ?? (await this.#awaitSession(stops));
+          acquisition = new Acquisition(session, claim, this.grace);
           outlastsOutages = true;
           await this.cluster.split.ruleOut(stops);
           await acquisition.request(giveUp, stops);
@@ -77,6 +82,7 @@ export class Holder {
         await waitAny(stops, Math.min(backoff(failures), giveUp - now()));
       }
     } finally {
+      ignoreClosing();
       cancelCutoff();
       cutoff.set();
     }
@@ -132,10 +138,12 @@ export class Holder {
     cutoff.set(this.cluster.closing.reason);
   }
 
-  async #session(stops: Stops): Promise<Session> {
+  #currentSession(): Session | undefined {
     const [current] = this.#sessions;
-    if (current?.remainingMs()) return current;
+    return current?.remainingMs() ? current : undefined;
+  }
 
+  async #awaitSession(stops: Stops): Promise<Session> {
     this.#opening ??= this.#open().finally(() => (this.#opening = undefined));
     return (await join(this.#opening, stops))!;
   }

@@ -99,6 +99,7 @@ export class Session {
     this.loss.onSet(onAny([this.timeline.ended, cluster.closed], (reason) => this.lose(describe(reason))));
     liveSessions.add(this);
     this.loss.onSet(() => liveSessions.delete(this));
+    this.loss.onSet(() => this.refreshAcquisitions());
 
     void this.#watchDeadline();
     void this.#renew();
@@ -146,11 +147,16 @@ export class Session {
   add(acquisition: Acquisition): string {
     const id = String(BigInt(this.#finishedIds.pop() ?? this.#slots++ << 40n) + 1n);
     this.acquisitions.set(id, acquisition);
-    acquisition.ended.onSet(() => {
-      this.acquisitions.delete(id);
-      this.#finishedIds.push(id);
-    });
     return id;
+  }
+
+  remove(id: string): void {
+    this.acquisitions.delete(id);
+    this.#finishedIds.push(id);
+  }
+
+  refreshAcquisitions(): void {
+    for (const acquisition of this.acquisitions.values()) acquisition.refresh();
   }
 
   /** Ends an acquisition in any state, in the background. */
@@ -203,7 +209,7 @@ export class Session {
 
       for (const id of ids) {
         this.#idsToEnd.delete(id);
-        this.acquisitions.get(id)?.ended.set();
+        this.acquisitions.get(id)?.forget();
       }
     }
   }

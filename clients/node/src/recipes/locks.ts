@@ -2,7 +2,7 @@ import { keepAlive } from "../clock.js";
 import { BusyError } from "../errors.js";
 import type { Acquisition, Claim, LockClaim } from "../holder/acquisition.js";
 import type { Holder } from "../holder/holder.js";
-import { withIdentity } from "../holder/identity.js";
+import { IDENTITY, withIdentity } from "../holder/identity.js";
 import { enterScope } from "../holder/scope.js";
 import { stopsOf, throwIfStopped } from "../latch.js";
 import * as validate from "../validate.js";
@@ -156,7 +156,7 @@ function claimOf(name: string, options: LockOptions): Claim {
   const fields = {
     locks: [spec],
     delay_s: validate.seconds("lockDelayMs", options.lockDelayMs, 0, 3_600_000),
-    labels: withIdentity(validate.labels(options.labels)),
+    labels: options.labels === undefined ? IDENTITY : withIdentity(validate.labels(options.labels)),
   };
   if (options.holdAtMostMs === undefined) return { kind: "lock", name, spec, fields };
 
