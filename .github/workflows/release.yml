@@ -12,25 +12,25 @@ jobs:
     runs-on: ubuntu-latest
     container: {image: "rust:1.100.1-bookworm", options: --privileged --init}
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with: {fetch-depth: 0}
-      - uses: actions/setup-go@v6
+      - uses: actions/setup-go@v7
         with: {go-version-file: clients/go/go.mod}
-      - uses: actions/setup-node@v5
+      - uses: actions/setup-node@v7
         with: {node-version: 26}
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       - run: .ci/hosted.sh release
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with: {name: dist, path: dist}
 
   docker:
     needs: build
     runs-on: ubuntu-latest
     steps:
-      - uses: actions/checkout@v5
-      - uses: actions/download-artifact@v5
+      - uses: actions/checkout@v7
+      - uses: actions/download-artifact@v8
         with: {name: dist, path: dist}
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with: {python-version: "3.15"}
       - run: server/packages/checks/containers.py
 
@@ -39,12 +39,12 @@ jobs:
     runs-on: ubuntu-latest
     container: {image: "rust:1.100.1-bookworm", options: --privileged --init}
     steps:
-      - uses: actions/checkout@v5
-      - uses: actions/download-artifact@v5
+      - uses: actions/checkout@v7
+      - uses: actions/download-artifact@v8
         with: {name: dist, path: dist}
-      - uses: actions/setup-node@v5
+      - uses: actions/setup-node@v7
         with: {node-version: 26}
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       - run: .ci/hosted.sh publish --check
         env:
           GH_REPO: ${{ github.repository }}
@@ -68,16 +68,16 @@ jobs:
       matrix:
         target: [rust, python, node, java, image, chart, go, files]
     steps:
-      - uses: actions/checkout@v5
-      - uses: actions/download-artifact@v5
+      - uses: actions/checkout@v7
+      - uses: actions/download-artifact@v8
         with: {name: dist, path: dist}
       - if: matrix.target == 'node'
-        uses: actions/setup-node@v5
+        uses: actions/setup-node@v7
         with: {node-version: 26}
       - if: matrix.target == 'rust'
         id: crates
         uses: rust-lang/crates-io-auth-action@v1
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       - run: .ci/hosted.sh publish ${{ matrix.target }}
         env:
           CARGO_REGISTRY_TOKEN: ${{ steps.crates.outputs.token }}
