@@ -5,8 +5,9 @@
 
 Each page gets a scratch directory and a network namespace, so that it can use the default ports.
 Commands in `console` and `sh` blocks run in one shell and must succeed. In `console` blocks their
-output must match too, except for the parts in VARYING. Every other block needs an entry in PAGES
-that says how to run it, or why it cannot be run.
+output must match too, except for the parts in VARYING, and the page may add lines that background
+commands print. Every other block needs an entry in PAGES that says how to run it, or why it cannot
+be run.
 """
 
 import json
@@ -20,6 +21,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
@@ -32,11 +34,19 @@ TIMEOUT_S = 300
 # Patterns in output that differ between runs, and their replacements.
 VARYING = [
     (r"(yes +- +)\S+", r"\1HOST"),
-    (rf"\b(vm|{re.escape(socket.gethostname())}):\d+", "HOST:PID"),
-    (r"\b(token|revision) \d+", r"\1 N"),
+    (rf"\b(laptop|{re.escape(socket.gethostname())}):\d+", "HOST:PID"),
+    # A revision has few digits only until the first grant.
+    (r"\b(token|revision) \d{9,}", r"\1 LARGE"),
+    (r"\b(token|revision) \d+", r"\1 SMALL"),
+    (r"\d{4}-\d\d-\d\dT[\d:]{8}Z", "TIME"),
+    (r"(serving \w+): (the next slot is .*|waiting for its slots)", r"\1: NEXT"),
+    # The shell's notice of a killed job.
+    (r"(?m)^bash: line \d+: +\d+ Killed .*\n", ""),
     (r"\b(for|in) \d+m?s\b", r"\1 DURATION"),
     (r"\(\d+m?s ago\)", "(AGE)"),
 ]
+# Commands that only read, and that a reader repeats until the state has settled.
+QUERIES = ("tenure show ", "tenure why ")
 # The step `test` of .ci/run has run this command.
 BUILD = "cargo build --workspace --bin tenured --bin tenure && "
 # Members in the examples of the client libraries. Each namespace has them on its loopback device.
@@ -68,6 +78,13 @@ class Shell:
     """Commands. `prints` is text that the last one must print, if the page shows no output."""
 
     prints: str = ""
+
+
+@dataclass(frozen=True)
+class Interrupt:
+    """Commands that get Ctrl-C once they have printed their text in `prints`."""
+
+    prints: tuple[str, ...]
 
 
 @dataclass(frozen=True)
@@ -116,7 +133,7 @@ class Program:
 @dataclass(frozen=True)
 class Page:
     # Actions by a text that occurs in exactly one block.
-    actions: dict[str, Skip | Shell | Install | Save | InstallAndRun | Serve | Program]
+    actions: dict[str, Skip | Shell | Interrupt | Install | Save | InstallAndRun | Serve | Program]
     # The page assumes a running member, and `tenure` in the PATH.
     needs_member: bool = True
     environment: dict[str, str] = field(default_factory=dict)
@@ -312,11 +329,13 @@ PAGES = {
     "README.md": Page(
         {
             BUILD: Serve(),
+            "tenure job serve": Interrupt(("one at a time", "serving clock", "Serving HTTP")),
             "from tenure import": Program("written under token"),
             "flowchart": Skip("it is a diagram"),
             "docker build": Skip("it needs Docker, and the release's checks run the image"),
             "cargo test": Skip("the step `test` of .ci/run runs this command"),
         },
+        needs_member=False,
         environment={"PYTHONPATH": str(ROOT / "clients/python/src")},
     ),
     "docs/getting-started.md": Page(
@@ -440,10 +459,10 @@ def is_complete(command: str) -> bool:
     return syntax.returncode == 0 and not command.endswith("\\")
 
 
-def stable_part(output: str) -> str:
+def stable_lines(output: str) -> list[str]:
     for pattern, replacement in VARYING:
         output = re.sub(pattern, replacement, output)
-    return "\n".join(line.rstrip() for line in output.strip().splitlines())
+    return [line.rstrip() for line in output.strip().splitlines()]
 
 
 def wait_until(condition: Callable[[], bool], subject: str) -> None:
@@ -476,6 +495,9 @@ class Machine:
         self.cleanup = cleanup
         self.server: subprocess.Popen[str] | None = None
         self.files = 0
+        self.job_logs: list[Path] = []
+        # The lines of background commands that the page has shown so far.
+        self.job_lines_shown: Counter[str] = Counter()
 
         scratch = Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
         self.home = scratch / "work"
@@ -578,8 +600,45 @@ class Machine:
     def start_job(self, command: str) -> None:
         """Types a background command, and waits for its first write, which a busy machine delays."""
         before = self.revision()
-        self.type(command)
+        log = self.new_file("log")
+        self.job_logs.append(log)
+        self.type(f"{{ {command} }} &> {log}")
         wait_until(lambda: self.revision() > before, f"`{command}`")
+
+    def wait_for_jobs(self, lines: Counter[str]) -> None:
+        """Waits until background commands have printed these further lines."""
+        self.job_lines_shown += lines
+
+        def are_printed() -> bool:
+            printed = Counter(line for log in self.job_logs for line in stable_lines(log.read_text()))
+            return self.job_lines_shown <= printed
+
+        wait_until(are_printed, f"a background command to print {list(lines)}")
+
+
+def run_query(machine: Machine, command: str, printed: str) -> str:
+    """Repeats a command until it prints what the page shows, and returns its last output."""
+    output = ""
+
+    def matches() -> bool:
+        nonlocal output
+        output = machine.type(f"{command} || echo failed")
+        return stable_lines(output) == stable_lines(printed)
+
+    with suppress(Failure):
+        wait_until(matches, f"`{command}`")
+    return output
+
+
+def check_output(machine: Machine, command: str, output: str, printed: str) -> None:
+    """Checks that the page shows a command's output in order, and otherwise only that of jobs."""
+    own, shown = stable_lines(output), stable_lines(printed)
+    others = Counter(shown) - Counter(own)
+    remaining = iter(shown)
+    if not all(line in remaining for line in own) or (others and not machine.job_logs):
+        raise Failure(f"`{command}` printed\n{output}\nbut the page shows\n{printed}")
+
+    machine.wait_for_jobs(others)
 
 
 def run_commands(machine: Machine, block: Block, action: Shell) -> None:
@@ -587,14 +646,25 @@ def run_commands(machine: Machine, block: Block, action: Shell) -> None:
     for command, printed in read_commands(block):
         if command.endswith("&"):
             machine.start_job(command)
-            continue
+            output = ""
+        elif printed and command.startswith(QUERIES):
+            output = run_query(machine, command, printed)
+        else:
+            output = machine.type(command)
 
-        output = machine.type(command)
-        if printed is not None and stable_part(output) != stable_part(printed):
-            raise Failure(f"`{command}` printed\n{output}\nbut the page shows\n{printed}")
+        if printed is not None:
+            check_output(machine, command, output, printed)
 
     if action.prints not in output:
         raise Failure(f"expected {action.prints!r} in the output:\n{output}")
+
+
+def run_until_printed(machine: Machine, command: str, text: str) -> None:
+    process, log = machine.start(f"PATH=$PWD/target/debug:$PATH {command}")
+    wait_until(lambda: process.poll() is not None or text in log.read_text(), f"`{command}`")
+    if process.poll() not in (None, 0) or text not in log.read_text():
+        raise Failure(f"expected {text!r} from `{command}`, got:\n{log.read_text()}")
+    stop(process, signal.SIGINT)
 
 
 def build_program(machine: Machine, block: Block, action: Program) -> str:
@@ -656,6 +726,9 @@ def run_block(machine: Machine, page: Page, block: Block) -> str:
 
     if isinstance(action, Shell):
         run_commands(machine, block, action)
+    elif isinstance(action, Interrupt):
+        for command, text in zip(block.text.splitlines(), action.prints, strict=True):
+            run_until_printed(machine, command, text)
     elif isinstance(action, Install):
         after = action.after.replace("ETCD_CLIENT_VERSION", etcd_client_version())
         for commands in (action.before, block.text, after):
