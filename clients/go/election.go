@@ -130,6 +130,10 @@ func (e *Election) win(ctx context.Context, candidate Candidate, rank *liveRank,
 	}
 
 	return obtain(ctx, e.client, giveUp, func(ctx context.Context, session *Session) (*Term, error) {
+		if err := session.admit(ctx, giveUp); err != nil {
+			return nil, err
+		}
+
 		ctx, cancel := either(ctx, session.life)
 		defer cancel()
 		ctx, stop := either(ctx, e.client.admitting)

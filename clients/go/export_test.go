@@ -13,6 +13,21 @@ import (
 // AbandonedMax is the number of abandoned acquisitions at which new ones wait.
 const AbandonedMax = abandonedMax
 
+// TurnsMax is the number of requests of one line that may be at the server.
+const TurnsMax = turnsMax
+
+// WithoutTurn returns the number of requests that wait in this process.
+func WithoutTurn(s *Session) (count int) {
+	s.lock.Lock()
+	defer s.lock.Unlock()
+	for _, line := range s.lines {
+		if line.behind != nil {
+			count += line.behind.Len()
+		}
+	}
+	return count
+}
+
 // IdleInterval lets tests detect silent streams sooner.
 func IdleInterval(interval time.Duration) Option {
 	return func(s *settings) { s.idleInterval = interval }

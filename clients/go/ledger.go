@@ -34,6 +34,9 @@ type ledger struct {
 	spareOwners []string
 	// claims has the candidacies, and the last acquisition of each lock that is being ended.
 	claims map[claim]*acquisition
+	// lines has the lines with turns in use, and turnsTaken counts those turns.
+	lines      map[lineID]line
+	turnsTaken int
 	// abandoned counts the acquisitions that are being ended without having been used.
 	abandoned int
 	// room is nil below abandonedMax. Otherwise it is closed when the count falls below that.
@@ -61,19 +64,24 @@ type endBatch struct {
 type claim struct{ name, candidate string }
 
 func newLedger() ledger {
-	return ledger{tracked: map[int64]*acquisition{}, claims: map[claim]*acquisition{}}
+	return ledger{tracked: map[int64]*acquisition{}, claims: map[claim]*acquisition{}, lines: map[lineID]line{}}
 }
 
-// admit waits while many abandoned acquisitions are being ended, as each may block a lock until then.
+// admit is the last step before an acquisition begins. It waits while many abandoned ones are being ended,
+// as each may block a lock until then, and rules out a second cluster.
 func (s *Session) admit(ctx context.Context, giveUp moment) error {
 	s.lock.Lock()
 	room := s.room
 	s.lock.Unlock()
 
-	if room == nil || s.await(ctx, room, max(giveUp.until(), s.client.timeout)) || s.interrupted(ctx) != nil {
-		return s.interrupted(ctx)
+	hasRoom := room == nil || s.await(ctx, room, max(giveUp.until(), s.client.timeout))
+	if err := s.interrupted(ctx); err != nil {
+		return err
 	}
-	return fmt.Errorf("%w: the cluster has not yet ended the cancelled requests of this client", ErrUnavailable)
+	if !hasRoom {
+		return fmt.Errorf("%w: the cluster has not yet ended the cancelled requests of this client", ErrUnavailable)
+	}
+	return s.ruleOutSplit(ctx)
 }
 
 // countAbandoned changes the number of abandoned acquisitions. The lock must be held.

@@ -26,6 +26,8 @@ type Lock struct {
 	client *Client
 	specs  []*wire.LockSpec
 	claims []claim
+	// line is that of the first lock. Its earlier requests would be served first in any case.
+	line   lineID
 	wait   time.Duration
 	delay  *int64
 	labels map[string]string
@@ -81,6 +83,7 @@ func (c *Client) LockAll(names []string, options ...LockOption) *Lock {
 	for _, name := range names {
 		lock.specs = append(lock.specs, &wire.LockSpec{Name: name})
 		lock.claims = append(lock.claims, claim{name: name})
+		lock.line.lock = names[0]
 	}
 	for _, option := range options {
 		option(lock)
@@ -106,6 +109,8 @@ func (l *Lock) Do(ctx context.Context, work func(context.Context, *Locked) error
 // Acquire waits for the lock. It returns ErrBusy if it is not granted in time. A call that fails or is
 // cancelled leaves nothing behind; new requests wait while 16 cancelled ones are being ended. Call Release
 // when the work has stopped, also after a loss.
+//
+// Up to 256 requests of a client are in the queue of one lock. Further ones join it in order as those leave.
 func (l *Lock) Acquire(ctx context.Context) (*Locked, error) {
 	held, err := l.acquire(ctx)
 	if err != nil {
@@ -207,8 +212,17 @@ func (l *Lock) acquireUnder(ctx context.Context, enclosing []*Held) (*Locked, er
 
 func (l *Lock) acquireBy(ctx context.Context, giveUp moment) (*Locked, error) {
 	return obtain(ctx, l.client, giveUp, func(ctx context.Context, session *Session) (*Locked, error) {
+		turns := turns{session: session, lock: l.line}
+		defer turns.pass()
+		if err := turns.take(ctx, giveUp); err != nil {
+			return nil, err
+		}
+		if err := session.admit(ctx, giveUp); err != nil {
+			return nil, err
+		}
+
 		a, in := l.begin(ctx, session)
-		grants, err := awaitGrants(ctx, a, in, giveUp)
+		grants, err := awaitGrants(ctx, a, in, &turns, giveUp)
 		if err == nil {
 			err = session.ruleOutSplit(ctx)
 		}
@@ -273,7 +287,7 @@ var encodedProcessLabels = sync.OnceValue(func() []byte {
 })
 
 // awaitGrants repeats a request until the locks are granted or the time is up.
-func awaitGrants(ctx context.Context, a *acquisition, in *wire.AcquireLockRequest, giveUp moment) ([]*wire.LockGrant, error) {
+func awaitGrants(ctx context.Context, a *acquisition, in *wire.AcquireLockRequest, turns *turns, giveUp moment) ([]*wire.LockGrant, error) {
 	out := &wire.AcquireLockResponse{}
 	request := call{method: "/tenure.v1.Locks/Acquire", in: in, out: out, trace: &a.attempts}
 	in.WaitMs = new(int64(0))
@@ -281,12 +295,9 @@ func awaitGrants(ctx context.Context, a *acquisition, in *wire.AcquireLockReques
 	if in.KeepPlace = giveUp.until() > 0; in.KeepPlace {
 		in.HasDeadline = giveUp != never
 		request.interrupts.waiter = a
-		request.wait = func() time.Duration {
-			span := min(max(giveUp.until(), time.Millisecond), waitAtOnce)
-			if millis := roundUp(span, time.Millisecond); millis != in.GetWaitMs() {
-				in.WaitMs = new(millis)
-			}
-			return span
+		request.wait = waitUntil(giveUp, in)
+		if turns.isBrief {
+			request.wait = waitUntil(now(), in)
 		}
 	}
 
@@ -306,12 +317,26 @@ func awaitGrants(ctx context.Context, a *acquisition, in *wire.AcquireLockReques
 		case len(out.GetGrants()) > 0:
 			return out.GetGrants(), nil
 		case out.GetOutcome() == wire.AcquireLockResponse_QUEUED && giveUp.until() > 0:
+			turns.passBrief()
+			request.wait = waitUntil(giveUp, in)
 			continue
 		case !in.KeepPlace && !a.attempts.uncertain:
 			// The only attempt was refused, so there is nothing to give back.
 			a.release = func(interrupts) (bool, error) { return true, nil }
 		}
 		return nil, &busyError{a.name(), out.GetObstacle()}
+	}
+}
+
+// waitUntil returns a function that sets the wait of a request's next attempt. That is at least a
+// millisecond, because a request without a wait does not join the queue.
+func waitUntil(end moment, in *wire.AcquireLockRequest) func() time.Duration {
+	return func() time.Duration {
+		span := min(max(end.until(), time.Millisecond), waitAtOnce)
+		if millis := roundUp(span, time.Millisecond); millis != in.GetWaitMs() {
+			in.WaitMs = new(millis)
+		}
+		return span
 	}
 }
 

@@ -36,7 +36,7 @@ func obtain[T any](ctx context.Context, c *Client, giveUp moment, try func(conte
 		var grant *T
 		session, err := c.shared(ctx)
 		if err == nil {
-			grant, err = obtainIn(ctx, session, giveUp, try)
+			grant, err = obtainIn(ctx, session, try)
 			if err == ErrClosed {
 				err = errClosing
 			}
@@ -68,15 +68,9 @@ func (p *pool) faultAfter(earlier *fault) *fault {
 }
 
 // obtainIn calls try until it has a result other than an acquisition that ended unused.
-func obtainIn[T any](ctx context.Context, session *Session, giveUp moment, try func(context.Context, *Session) (*T, error)) (*T, error) {
+func obtainIn[T any](ctx context.Context, session *Session, try func(context.Context, *Session) (*T, error)) (*T, error) {
 	var pauses backoff
 	for session.interrupted(ctx) == nil {
-		if err := session.admit(ctx, giveUp); err != nil {
-			return nil, err
-		}
-		if err := session.ruleOutSplit(ctx); err != nil {
-			return nil, err
-		}
 		grant, err := try(ctx, session)
 		if err != errRestart && !refusedFor(err, "ACQUISITION_ENDED") {
 			return grant, err
