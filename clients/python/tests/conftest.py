@@ -8,7 +8,7 @@ import socket
 from pathlib import Path
 
 import pytest
-from support import Member, Proxy, require
+from support import PATIENCE, Member, Proxy, require
 
 from tenure import Client
 
@@ -34,6 +34,12 @@ def other(endpoints):
 @pytest.fixture
 def name():
     return f"python/{secrets.token_hex(4)}"
+
+
+@pytest.fixture
+def patient_callers(monkeypatch):
+    """Keep a first attempt with its caller even on a slow machine. The client needs a long `timeout`."""
+    monkeypatch.setattr("tenure._connection.first_attempt._WAIT", PATIENCE)
 
 
 @pytest.fixture

@@ -141,8 +141,9 @@ class Proxy:
         self.target = target.split(":")
         self.hold_requests = ()
         self.hold_responses = ()
-        #: Everything that was held back, and everything that the server sent.
+        #: Everything that was held back, and everything that each side sent.
         self.held = []
+        self.requests = []
         self.responses = b""
         self.connections = set()
         self._server = run(asyncio.start_server(self._accept, "127.0.0.1", 0))
@@ -173,6 +174,7 @@ class Proxy:
                 while data := await source.read(1 << 16):
                     if data.startswith(b"POST "):
                         path = data.split()[1].decode()
+                        self.requests.append(data)
                     if is_held():
                         self.held.append(data)
                     while is_held():  # noqa: ASYNC110

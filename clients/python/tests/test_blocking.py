@@ -10,8 +10,6 @@ import urllib.request
 import pytest
 
 from tenure import Busy, Delete, Get, Key, Lost, Put, Stale
-from tenure._latch import Latch
-from tenure._loop import call_and_wait
 
 
 def test_keys(db, name):
@@ -149,14 +147,3 @@ def test_threads_share_a_client(db, name):
     for thread in threads:
         thread.join()
     assert counted == list(range(160))
-
-
-def test_a_wait_that_times_out_does_not_overtake_its_call():
-    called = []
-
-    def slow():
-        time.sleep(0.05)
-        called.append(True)
-
-    call_and_wait(slow, Latch(), 0)
-    assert called

@@ -6,7 +6,7 @@ import gc
 from unittest import mock
 
 import pytest
-from support import count_steps, eventually
+from support import PATIENCE, count_steps, eventually
 
 import tenure
 from tenure import Client, Deadlock, aio
@@ -15,17 +15,39 @@ from tenure._recipes.held import _Link
 from tenure.testing import FakeServer
 
 
-def test_a_blocking_lock_needs_three_tasks_and_no_timer(endpoints: str, name: str) -> None:
-    def count(method: str) -> int:
-        with mock.patch.object(loop, method, wraps=getattr(loop, method)) as spy, db.lock(name):
-            pass
+@pytest.mark.usefixtures("patient_callers")
+def test_blocking_locks_and_keys_need_no_other_thread(endpoints: str, name: str) -> None:
+    def count_wakeups() -> int:
+        with mock.patch.object(loop, "call_soon_threadsafe", wraps=loop.call_soon_threadsafe) as spy:
+            with db.lock(name) as held:
+                held.kv.put(name, "1")
+            db.lock(name, wait=0).acquire().release()
+            assert db.kv.get(name).text == "1"
         return spy.call_count
 
     loop = call(asyncio.get_running_loop)
-    with Client(endpoints.split(",")[0], ttl=300) as db:
+    with Client(endpoints, ttl=300, timeout=10 * PATIENCE) as db:
+        assert count_wakeups() > 0
         # Background work adds to some counts.
-        eventually(lambda: count("create_task") == 3)
-        eventually(lambda: count("call_at") == 0)
+        eventually(lambda: count_wakeups() == 0)
+
+
+@pytest.mark.usefixtures("patient_callers")
+def test_an_asyncio_lock_needs_no_task(endpoints: str, name: str) -> None:
+    async def count_tasks(db: aio.Client) -> int:
+        loop = asyncio.get_running_loop()
+        with mock.patch.object(loop, "create_task", wraps=loop.create_task) as spy:
+            async with db.lock(name):
+                pass
+        return spy.call_count
+
+    async def main() -> None:
+        async with aio.Client(endpoints, ttl=300, timeout=10 * PATIENCE) as db, asyncio.timeout(PATIENCE):
+            assert await count_tasks(db) > 0
+            while await count_tasks(db):
+                pass
+
+    asyncio.run(main())
 
 
 def test_an_acquisition_does_not_visit_the_other_grants(endpoints: str, name: str) -> None:

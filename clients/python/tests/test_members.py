@@ -274,7 +274,7 @@ def test_the_fourth_call_starts_the_first_survey(
     with connect(members) as db:
         for expected in (0, 0, 0, 1):
             serving(db)
-            assert survey.call_count == expected
+            assert call(lambda: survey.call_count) == expected
 
 
 def test_the_client_stays_among_equal_members(members: list[Scripted]) -> None:

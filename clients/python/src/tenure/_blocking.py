@@ -261,7 +261,7 @@ def _close_at_exit() -> None:
         for scope in scopes:
             scope.note_error(uncaught)
         for session in [session for scope in scopes for session in scope.sessions]:
-            for acquisition in session.acquisitions:
+            for acquisition in session.acquisitions.copy():
                 # Only daemon threads can still run code under a grant.
                 if acquisition.acquirer not in running:
                     acquisition.acquirer = None

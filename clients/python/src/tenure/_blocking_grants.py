@@ -1,5 +1,6 @@
 """Locks and elections for programs without asyncio."""
 
+import functools
 import inspect
 import sys
 import threading
@@ -11,15 +12,15 @@ from . import _threads, aio
 from ._blocking_kv import Feed, Kv
 from ._callbacks import threaded
 from ._clock import Duration, to_seconds
-from ._holder.acquisition import Acquisition
+from ._holder.acquisition import RELEASED, Acquisition, Around
 from ._latch import schedule
-from ._loop import call, call_and_wait, can_run, end_daemon_at_exit, run
+from ._loop import call, can_run, end_daemon_at_exit, run, run_here
 from ._recipes.election import Retry
 from ._recipes.held import Block, Holding, enclosing, find_block, innermost
 from ._recipes.once import Job, OnceResult, Run, check_function, check_result, trigger_of
 from ._recipes.options import CandidateOptions
 from ._recipes.runner import schedule_of
-from ._statement import Entry, WatchedExit, end_soon, entry_for, unwatch
+from ._statement import Entry, WatchedExit, entry_for, unwatch
 from .errors import Busy, Lost
 
 
@@ -51,22 +52,23 @@ class Held:
     """A lock or a term that this process holds. It is valid for as long as `check` succeeds."""
 
     def __init__(self, held: aio.Held) -> None:
+        self._held = held
         self._acquisition = held._acquisition
-        self._lost: list[_LostEvent] = []
         #: The fencing token. Later grants of the same name have greater tokens.
         self.token = held.token
         #: Proves the grant in the header `tenure-guard` of a write.
         self.guard = held.guard
-        #: Keys and values, whose writes fail with `Stale` once the grant has ended.
-        self.kv = Kv(held.kv)
 
-    @property
+    @functools.cached_property
+    def kv(self) -> Kv:
+        """Keys and values, whose writes fail with `Stale` once the grant has ended."""
+        return Kv(self._held.kv)
+
+    @functools.cached_property
     def lost(self) -> _LostEvent:
         """Set after a loss or a request to stop."""
-        # Created on demand, as setting it costs the loop a wakeup. Threads that race get the same one.
-        if not self._lost:
-            self._lost.append(_LostEvent(self._acquisition))
-        return self._lost[0]
+        # Created on demand, as setting it costs the loop a wakeup.
+        return _LostEvent(self._acquisition)
 
     @property
     def remaining(self) -> float:
@@ -103,7 +105,7 @@ class Locked(Held):
 
         A block in another thread first gets 2 s to end.
         """
-        run(self._acquisition.release("it was released", threading.current_thread()))
+        _release(self._acquisition, threading.current_thread())
 
 
 class Term(Held):
@@ -147,14 +149,18 @@ class _Holding[Grant: Held]:
         self._wrap = wrap
         self._entered: list[Block] = []
 
+    def _request(self, entry: Entry, around: Around, thread: object, for_block: bool) -> aio.Held:
+        """Wait for the grant, and record it in `entry`."""
+        return run(entry.acquire(lambda: self._source._acquire(around, thread, for_block)))
+
     def _acquire(self, for_block: Entry | None = None) -> Grant:
         end_daemon_at_exit()
         thread = threading.current_thread()
         entry = for_block or Entry(self._entered)
         try:
-            granted = run(entry.acquire(self._source, enclosing(thread), thread, for_block is not None))
+            granted = self._request(entry, enclosing(thread), thread, for_block is not None)
             held = self._wrap(granted)
-            # This thread may have been paused since the loop checked the grant.
+            # This thread may have been paused since the grant was checked.
             held.check()
             if for_block:
                 entry.block = Block(granted._acquisition, held)
@@ -178,8 +184,10 @@ class _Holding[Grant: Held]:
 
         try:
             self._leave(block, error)
+        except BaseException:
+            block.acquisition.end_soon()
+            raise
         finally:
-            end_soon(block.acquisition)
             block.forget(self._entered)
             if entry is not None and entry.block is not None:
                 unwatch(entry)
@@ -197,7 +205,19 @@ class _Holding[Grant: Held]:
             # A suspended generator ends its block in the garbage collector, in any thread and at any time.
             grant = block.acquisition
             if can_run() and not grant.session.is_inherited:
-                call_and_wait(grant.start_release, grant.ended, grant.end_timeout)
+                _release(grant, grant.runner)
+            else:
+                grant.end_soon()
+
+
+def _release(grant: Acquisition, caller: object) -> None:
+    try:
+        if not run_here(grant.release_at_once(caller, blocks=True)):
+            run(grant.release(RELEASED, caller))
+    except BaseException:
+        if grant.stopped.reason:
+            grant.end_soon()
+        raise
 
 
 class Lock(_Holding[Locked]):
@@ -210,6 +230,12 @@ class Lock(_Holding[Locked]):
     def __init__(self, lock: aio.Lock) -> None:
         super().__init__(lock, Locked)
         self._lock = lock
+
+    def _request(self, entry: Entry, around: Around, thread: object, for_block: bool) -> aio.Held:
+        entry.acquisition = begun = self._lock._begin(around, blocks=True)
+        if begun is not None and run_here(begun.try_acquire(thread, for_block, blocks=True)):
+            return aio.Locked(begun)
+        return run(entry.acquire(lambda: self._lock._acquire(around, thread, for_block, begun)))
 
     def acquire(self) -> Locked:
         """Wait for the lock. Raise `Busy` if it is not granted in time."""

@@ -1,10 +1,11 @@
 """Keys, values and watches for programs without asyncio."""
 
+import copy
 from collections.abc import Callable, Iterator, Sequence
 
 from . import aio
 from ._clock import Duration
-from ._loop import run
+from ._loop import run, run_here
 from ._recipes.kv import Change, Compare, Listing, Operation, Pair, Text, TxnResult
 
 
@@ -12,7 +13,8 @@ class Kv:
     """Keys and values. With a guard, writes fail with `Stale` once the lock or term has ended."""
 
     def __init__(self, kv: aio.Kv) -> None:
-        self._kv = kv
+        self._kv = copy.copy(kv)
+        self._kv._call = kv._scopes.call_blocking
 
     def guarded(self, guard: str) -> Kv:
         """Return keys whose writes also need `guard`: the text in `TENURE_GUARD`, or a `held.guard`.
@@ -23,19 +25,19 @@ class Kv:
 
     def get(self, key: Text) -> Pair | None:
         """Return a key, or `None` if it does not exist."""
-        return run(self._kv.get(key))
+        return run_here(self._kv.get(key))
 
     def list(self, prefix: Text, *, limit: int = 0) -> Listing:
         """Return all keys with a prefix, in order, as of one revision, which the result carries."""
-        return run(self._kv.list(prefix, limit=limit))
+        return run_here(self._kv.list(prefix, limit=limit))
 
     def put(self, key: Text, value: Text, *, lease: int = 0, ttl: Duration = 0) -> int:
         """Write a key and return the revision. With `ttl`, it is deleted after so many seconds."""
-        return run(self._kv.put(key, value, lease=lease, ttl=ttl))
+        return run_here(self._kv.put(key, value, lease=lease, ttl=ttl))
 
     def delete(self, key: Text, *, prefix: bool = False) -> int:
         """Delete a key, or all keys with a prefix. Return the revision."""
-        return run(self._kv.delete(key, prefix=prefix))
+        return run_here(self._kv.delete(key, prefix=prefix))
 
     def txn(
         self,
@@ -44,7 +46,7 @@ class Kv:
         otherwise: Sequence[Operation] = (),
     ) -> TxnResult:
         """Execute `then` if all conditions hold, else `otherwise`, in one revision."""
-        return run(self._kv.txn(when, then, otherwise))
+        return run_here(self._kv.txn(when, then, otherwise))
 
     def watch(self, key: Text, *, prefix: bool = False, revision: int = 0) -> Feed[Change]:
         """Yield each change of a key, or of all keys with a prefix, once and in order.

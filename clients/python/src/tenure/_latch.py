@@ -15,21 +15,29 @@ class Latch:
     can all use it. Its callbacks run in the thread that sets it, and must not block.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, follower: Latch | None = None) -> None:
+        """`follower` is set together with this latch."""
         #: Empty while the latch is not set.
         self.reason = ""
+        self._follower = follower
         self._reasons: list[str] = []
         self._callbacks: dict[object, Callable[[str], object]] = {}
 
     def set(self, reason: str) -> None:
         """Set the latch and call its callbacks. Only the first reason counts."""
+        if self.mark(reason):
+            if self._follower is not None:
+                self._follower.set(reason)
+            for key in self._callbacks.copy():
+                self._fire(key)
+
+    def mark(self, reason: str) -> bool:
+        """Set the latch, but leave its callbacks to a later `set`. Return whether there are any."""
         if not self._reasons:
             self._reasons.append(reason or "no reason was given")
         # Threads that race store the same value.
-        self.reason = self._reasons[0]
-
-        for key in self._callbacks.copy():
-            self._fire(key)
+        self.reason = reason = self._reasons[0]
+        return (self._follower is not None and self._follower.mark(reason)) or bool(self._callbacks)
 
     def on_set(self, callback: Callable[[str], object]) -> Callable[[], object]:
         """Call `callback` with the reason once it is set. Return a function that unsubscribes."""
@@ -71,10 +79,10 @@ class Interrupted(Exception):
     """A latch was set, or the time limit passed, before the work had finished."""
 
 
-def schedule(loop: asyncio.AbstractEventLoop, function: Callable[[], object]) -> None:
+def schedule(loop: asyncio.AbstractEventLoop, function: Callable[..., object], *args: object) -> None:
     """Call `function` on `loop`, from any thread, unless the loop is closed."""
     with contextlib.suppress(RuntimeError):
-        loop.call_soon_threadsafe(function)
+        loop.call_soon_threadsafe(function, *args)
 
 
 def running_loop() -> asyncio.AbstractEventLoop | None:
@@ -120,22 +128,9 @@ async def unless[Result](
     Unlike `asyncio.wait_for`, this also ends with a latch, and does not wait for the cancelled work.
     """
     done = Latch()
-
-    async def complete() -> Result:
-        # A done callback would cost one more iteration of the loop.
-        try:
-            return await work
-        finally:
-            done.set("done")
-
-    def clean_up(task: asyncio.Task[Result]) -> None:
-        # The task may have been cancelled before its first step.
-        work.close()
-        done.set("done")
-        ignore_error(task)
-
-    task = asyncio.create_task(complete())
-    task.add_done_callback(clean_up)
+    task = asyncio.create_task(work)
+    task.add_done_callback(ignore_error)
+    task.add_done_callback(lambda _: done.set("done"))
     try:
         await wait_any(done, *latches, timeout=timeout)
         if not task.done():

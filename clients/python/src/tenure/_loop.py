@@ -5,7 +5,7 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Coroutine
-from typing import Any
+from typing import Any, cast
 
 from . import _threads
 from ._latch import Latch
@@ -29,6 +29,11 @@ def is_started() -> bool:
 def can_run() -> bool:
     """Return whether the caller can wait for the loop, whose thread stops during finalization."""
     return not sys.is_finalizing() and _thread_ids.get((os.getpid(), _THREAD)) != threading.get_ident()
+
+
+def shared() -> asyncio.AbstractEventLoop | None:
+    """Return the loop if it has started, and other threads may use its connections."""
+    return _loops.get((os.getpid(), _THREAD)) if _threads.can_poll() else None
 
 
 def _current(thread: str) -> asyncio.AbstractEventLoop:
@@ -114,6 +119,15 @@ def run[Result](
     return outcome.result()
 
 
+def run_here[Result](work: Coroutine[Any, Any, Result]) -> Result:
+    """Run a coroutine that never suspends in the calling thread."""
+    try:
+        work.send(None)
+    except StopIteration as end:
+        return cast(Result, end.value)
+    raise RuntimeError(f"{work!r} has suspended outside an event loop")
+
+
 def end_daemon_at_exit() -> None:
     """End a daemon thread without a traceback if its error only means that the program exits."""
     if exiting.reason and threading.current_thread().daemon:
@@ -127,22 +141,3 @@ def call[Result](function: Callable[[], Result]) -> Result:
         return function()
 
     return run(work())
-
-
-def call_and_wait(function: Callable[[], object], done: Latch, timeout: float) -> None:
-    """Call a function on the loop, and wait up to `timeout` seconds for `done`.
-
-    This is cheaper than `run`, as it needs neither a task nor a timer. The caller must check `can_run`.
-    """
-    deliver = _threads.courier()
-    pending = threading.Lock()
-    pending.acquire()
-
-    def start() -> None:
-        function()
-        done.on_set(lambda _: deliver(pending.release))
-
-    _current(_THREAD).call_soon_threadsafe(start)
-    if not _threads.wait_in_steps(lambda step: pending.acquire(timeout=step), timeout):
-        # A busy loop may not even have called the function yet.
-        call(lambda: None)

@@ -9,13 +9,12 @@ import functools
 import opcode
 import sys
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable
 from types import FrameType, MethodType
 from typing import Any
 
 from ._holder.acquisition import Acquisition
-from ._latch import schedule
-from ._recipes.held import Block, Held, Holding
+from ._recipes.held import Block, Held
 
 #: The instruction by which CPython looks up `__exit__`.
 _WITH = opcode.opmap.get("LOAD_SPECIAL")
@@ -27,32 +26,24 @@ class Entry:
     def __init__(self, entered: list[Block]) -> None:
         self.block: Block | None = None
         self._entered = entered
-        self._acquisition: Acquisition | None = None
+        self.acquisition: Acquisition | None = None
         self._is_abandoned = False
 
-    async def acquire(
-        self, source: Holding[Any], around: Iterable[Acquisition], caller: object, for_block: bool
-    ) -> Held:
+    async def acquire(self, request: Callable[[], Awaitable[Held]]) -> Held:
         """Wait for the grant and record it, on the loop, whose thread runs no signal handlers."""
-        held: Held = await source._acquire(around, caller, for_block)
-        self._acquisition = held._acquisition
+        held = await request()
+        self.acquisition = held._acquisition
         if self._is_abandoned:
-            self._acquisition.end()
+            self.acquisition.end()
         return held
 
     def abandon(self) -> None:
         """Undo whatever has been done, without waiting. No code may run under the grant any more."""
         self._is_abandoned = True
-        if self._acquisition is not None:
-            end_soon(self._acquisition)
+        if self.acquisition is not None:
+            self.acquisition.end_soon()
         if self.block is not None:
             self.block.forget(self._entered)
-
-
-def end_soon(acquisition: Acquisition) -> None:
-    """End an acquisition from any thread."""
-    if not (acquisition.stopped.reason or acquisition.session.is_inherited):
-        schedule(acquisition.cluster.loop, acquisition.end)
 
 
 #: The statements that have not been left in the regular way.

@@ -3,8 +3,10 @@
 import importlib
 import math
 import os
+import select
 import sys
 import threading
+import types
 import weakref
 from collections.abc import Callable
 from typing import Any
@@ -20,6 +22,11 @@ _SIGNAL_DELAY_MAX = 1.0
 def _is_patched() -> bool:
     monkey = sys.modules.get("gevent.monkey")
     return monkey is not None and bool(monkey.is_module_patched("threading"))
+
+
+def can_poll() -> bool:
+    """Return whether a caller may block in `poll`: not on Windows, and not under gevent or eventlet."""
+    return isinstance(getattr(select, "poll", None), types.BuiltinFunctionType) and not _is_patched()
 
 
 def is_in_hub() -> bool:

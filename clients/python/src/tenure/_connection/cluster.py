@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import contextvars
 import math
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from .. import _clock
@@ -12,6 +12,7 @@ from .._callbacks import log
 from .._latch import Interrupted, Latch, ignore_error, unless, wait_any
 from ..errors import Closed, ClusterChanged, OutcomeUnknown, Refused, Stale, Unavailable, Untrusted
 from .backoff import Backoff
+from .first_attempt import FirstAttempt
 from .following import Follower
 from .http import Broken, Connection, NotConnected, Rejected, Silent
 from .members import Members
@@ -91,17 +92,17 @@ class Cluster:
         self.pin = pin
         self.loop = asyncio.get_running_loop()
         self._on_contact = on_contact
-        self._members = Members(options, self.spawn, lambda: on_contact(False))
-        self.silence = SilenceDetector(self._members, pin, self.spawn)
-        self._surveyor = Surveyor(self._members, pin, self.spawn)
-        self._follower = Follower(self._members, pin, self.spawn)
-        self.split = SplitDetector(self._members, pin, self._follower, self.spawn, self.call)
+        self.members = Members(options, self.spawn, lambda: on_contact(False))
+        self.silence = SilenceDetector(self.members, pin, self.spawn)
+        self._surveyor = Surveyor(self.members, pin, self.spawn)
+        self._follower = Follower(self.members, pin, self.spawn)
+        self.split = SplitDetector(self.members, pin, self._follower, self.spawn, self.call)
         self._slots = Slots(_CALLS_MAX)
         self._release_slots = Slots(_CALLS_MAX)
         self._logins: dict[tuple[Pool, Timeline], asyncio.Task[None]] = {}
         self._tasks: set[asyncio.Task[Any]] = set()
         #: Interrupts the calls in progress.
-        self._aborted = Latch()
+        self.aborted = Latch()
         self.is_closed = False
         #: Why the latest attempt of any call has failed. Empty after a success.
         self.last_failure = ""
@@ -109,7 +110,7 @@ class Cluster:
     @property
     def address(self) -> Address:
         """The endpoint in use."""
-        return self._members.current.address
+        return self.members.current.address
 
     def spawn[Result](
         self, work: Coroutine[Any, Any, Result], *, inherits: bool = False
@@ -125,12 +126,22 @@ class Cluster:
         task.add_done_callback(self._tasks.discard)
         return task
 
+    def slots_for(self, path: str) -> Slots:
+        """Return the limit for calls of this path that do not wait at the server."""
+        return self._release_slots if path in _RELEASES else self._slots
+
+    def on_success(self, member: Pool, response: Message, duration: float, waits: bool) -> None:
+        """Record a successful attempt, from any thread."""
+        self.silence.on_success(member, duration, waits)
+        if not self.options.ordered_endpoints:
+            self._surveyor.on_success(member, response, duration)
+
     async def close(self) -> None:
         """End all tasks, calls and connections. Later calls work, but keep no connection."""
         self.is_closed = True
-        self._aborted.set("the client was closed")
-        self._aborted = Latch()
-        self._members.close()
+        self.aborted.set("the client was closed")
+        self.aborted = Latch()
+        self.members.close()
         for task in self._tasks:
             task.cancel()
 
@@ -148,24 +159,27 @@ class Cluster:
         repeat: bool = True,
         sent: list[float] | None = None,
         timeline: Timeline | None = None,
+        first: FirstAttempt | None = None,
     ) -> Message:
         """Send a request until a member responds.
 
         `wait` is the time for which the server may hold the response. Without `repeat`, a request
         that may have been executed is not sent again. `sent` is as in `once`.
         A request that depends on a `timeline` is sent in no other; `Stale` means that it has ended before.
+        The call continues its `first` attempt if that is open.
         """
-        if timeline is not None and timeline.ended.reason:
+        first = first if first is not None and first.is_open else None
+        if timeline is not None and timeline.ended.reason and first is None:
             raise Stale(f"{timeline.ended.reason}; nothing was written")
         if timeline is None and not (repeat and path in _STATELESS):
-            timeline = self.pin.timeline
+            timeline = (first or self.pin).timeline
 
-        give_up = awake() + wait + self.options.timeout
+        give_up = awake() + wait + self.options.timeout - (first.waited if first else 0)
         # A stalled connection, which no probe reveals, must not use up a short time limit.
-        patience = min(ATTEMPT_TIMEOUT, self.options.timeout / (2 if self._members.may_be_several else 1))
+        patience = min(ATTEMPT_TIMEOUT, self.options.timeout / (2 if self.members.may_be_several else 1))
         # A retry without time for its response would turn a certain failure into an unknown outcome.
         reserve = 0 if repeat else min(self.silence.pace.patience, self.options.timeout / 4)
-        aborted = self._aborted
+        aborted = (first or self).aborted
         backoff = Backoff()
         attempts = 0
         latest: Fault | None = None
@@ -174,10 +188,17 @@ class Cluster:
         foreign: dict[Pool, Fault] = {}
         untrusted: dict[Pool, Fault] = {}
         # A call that waits at the server must not keep others from being sent.
-        slots = Slots(1) if wait else self._release_slots if path in _RELEASES else self._slots
+        slots = Slots(1) if wait else self.slots_for(path)
 
         while True:
             try:
+                if first is not None and first.is_open:
+                    member = first.member
+                    left = give_up - awake()
+                    with contextlib.closing(first):
+                        limit = wait + patience - first.waited if repeat else left
+                        return await self.once(path, message, left, limit, sent, repeat, wait > 0, first)
+
                 admitted = slots.queue()
                 try:
                     if not admitted.reason:
@@ -189,7 +210,7 @@ class Cluster:
                         await asyncio.sleep(0)
                         await asyncio.sleep(0)
                     self._check(timeline, foreign)
-                    member = self._members.skip(untrusted)
+                    member = self.members.skip(untrusted)
                     left = give_up - awake()
                     if left <= (reserve if attempts else 0) or aborted.reason or not admitted.reason:
                         break
@@ -217,7 +238,7 @@ class Cluster:
                     raise OutcomeUnknown(str(fault)) from None
 
             # Another member is tried without a pause, unless all have failed in turn.
-            if stays or attempts % len(self._members.all()) == 0:
+            if stays or attempts % len(self.members.all()) == 0:
                 await wait_any(aborted, timeout=min(backoff.pause(), give_up - awake()))
                 patience = min(patience * 2, ATTEMPT_TIMEOUT * 2)
 
@@ -234,6 +255,7 @@ class Cluster:
         sent: list[float] | None = None,
         repeat: bool = True,
         waits: bool = False,
+        first: FirstAttempt | None = None,
     ) -> Message:
         """Make one attempt at the current member. `patience` limits the time without any data.
 
@@ -242,11 +264,11 @@ class Cluster:
         If the member does not respond, raise `Fault`, and let later calls go to the next one.
         """
         if path in _OPENINGS:
-            self._members.resolve_ahead()
+            self.members.resolve_ahead()
 
         sent = [] if sent is None else sent
-        call = _Call(self.pin.timeline, path, message, timeout, patience, sent, repeat, waits)
-        answer = await self._send(call)
+        call = _Call((first or self.pin).timeline, path, message, timeout, patience, sent, repeat, waits)
+        answer = await self._send(call, first)
         sent.sort(key=lambda moment: moment == answer.sent)
         if path in _OPENINGS:
             self.split.look()
@@ -255,15 +277,14 @@ class Cluster:
         self._on_contact(True)
         return answer.response
 
-    @contextlib.asynccontextmanager
-    async def stream(
+    def stream(
         self,
         path: str,
         request: Message,
         silence: float = _SILENCE_MAX,
         is_idle: IdleCheck | None = None,
         headers: Callable[[], str] = str,
-    ) -> AsyncIterator[AsyncIterator[Message]]:
+    ) -> contextlib.aclosing[AsyncGenerator[Message]]:
         """Provide the messages of a stream that is reopened whenever it breaks.
 
         An empty message follows each break and each opening. `request` may be changed for the next
@@ -272,11 +293,7 @@ class Cluster:
         Raise `ClusterChanged` when the timeline ends, or if all members are foreign. Raise `Untrusted` only
         if the client has never reached the cluster, as a stream must outlast a change of certificates.
         """
-        messages = self._messages(path, request, silence, is_idle, headers)
-        try:
-            yield messages
-        finally:
-            await messages.aclose()
+        return contextlib.aclosing(self._messages(path, request, silence, is_idle, headers))
 
     async def _messages(
         self,
@@ -292,7 +309,7 @@ class Cluster:
         untrusted: dict[Pool, Fault] = {}
         while not self.is_closed:
             self._check(timeline, foreign)
-            member = self._members.current
+            member = self.members.current
             opened = _clock.now()
             try:
                 with contextlib.ExitStack() as cleanup:
@@ -339,14 +356,13 @@ class Cluster:
         # If it took the idle connection, the next call would wait for a handshake.
         connection = await member.open(ATTEMPT_TIMEOUT)
         cleanup.callback(member.give_back, connection, False)
-        if self.is_closed or member is not self._members.current:
+        if self.is_closed or member is not self.members.current:
             raise NotConnected("the client has left this member")
         member.streams.add(connection)
 
         connection.patience = ATTEMPT_TIMEOUT
-        status = await connection.send(
-            encode(member, timeline, path, request, token, _STREAM_HEADERS + headers)
-        )
+        encoded = encode(member, timeline, path, request, token, _STREAM_HEADERS + headers)
+        status = await connection.send(encoded)
         self.silence.on_response(member)
         if status != 200:
             try:
@@ -358,23 +374,22 @@ class Cluster:
                 raise
         return connection
 
-    async def _send(self, call: _Call) -> _Answer:
-        member = self._members.current
+    async def _send(self, call: _Call, first: FirstAttempt | None = None) -> _Answer:
+        member = first.member if first else self.members.current
         give_up = awake() + call.timeout
-        with self.silence.watch(member, call.waits):
-            token = await self._authenticate(member, call.timeline, min(call.timeout, call.patience))
-            try:
-                return await self._exchange(member, call, token, give_up)
-            except Exception:
-                # Context managers are slow, so only a failure enters this one.
-                with self._attempt(member, call.timeline, token):
-                    raise
+        with self.silence.watch(member, call.waits, first.waited if first else 0):
+            timeout = min(call.timeout, call.patience)
+            token = first.token if first else await self._authenticate(member, call.timeline, timeout)
+            with self._attempt(member, call.timeline, token):
+                return await self._exchange(member, call, token, give_up, first)
 
-    async def _exchange(self, member: Pool, call: _Call, token: str, give_up: float) -> _Answer:
+    async def _exchange(
+        self, member: Pool, call: _Call, token: str, give_up: float, first: FirstAttempt | None = None
+    ) -> _Answer:
         """Return the member's response, or that to a copy if it comes first."""
         request = encode(member, call.timeline, call.path, call.message, token)
-        obstacles = (self._aborted, call.timeline.ended, member.silenced)
-        connection = await member.take(min(give_up - awake(), call.patience))
+        obstacles = (self.aborted, call.timeline.ended, member.silenced)
+        connection = first.take() if first else await member.take(min(give_up - awake(), call.patience))
         connection.patience = call.patience
         connection.deadline = give_up
         copy: asyncio.Task[_Answer | None] | None = None
@@ -389,16 +404,26 @@ class Cluster:
 
         def on_move(_reason: str) -> None:
             nonlocal copy
-            if call.repeat:
+            if call.repeat and copy is None:
                 copy = self.spawn(send_copy())
                 copy.add_done_callback(ignore_error)
 
         unsubscribe = (member.left if call.waits else member.silenced).on_set(on_move)
         try:
+            if first is not None:
+                # The client may have closed or moved while the attempt was with its caller.
+                if first.aborted.reason:
+                    connection.close(first.aborted.reason)
+                elif member is not self.members.current:
+                    on_move("")
+                return await self._read_answer(member, connection, call, first.sent, first.waited)
+
             for obstacle in obstacles:
                 if obstacle.reason:
                     raise NotConnected(obstacle.reason)
-            return await self._round_trip(member, connection, call, request)
+            call.sent.append(sent := _clock.now())
+            connection.write(request)
+            return await self._read_answer(member, connection, call, sent)
         except (Broken, Fault, NotConnected) as error:
             if copy is None:
                 raise
@@ -426,18 +451,14 @@ class Cluster:
             await asyncio.sleep(backoff.pause())
         return None
 
-    async def _round_trip(self, member: Pool, connection: Connection, call: _Call, request: bytes) -> _Answer:
-        sent = _clock.now()
-        started = awake()
-        call.sent.append(sent)
-        status = await connection.send(request)
+    async def _read_answer(
+        self, member: Pool, connection: Connection, call: _Call, sent: float, waited: float = 0.0
+    ) -> _Answer:
+        started = awake() - waited
+        status = await connection.read_status()
         self.silence.on_response(member)
         response = self._decode(call.timeline, status, connection.headers, await connection.read_all())
-
-        duration = awake() - started
-        self.silence.on_success(member, duration, call.waits)
-        if not self.options.ordered_endpoints:
-            self._surveyor.on_success(member, response, duration)
+        self.on_success(member, response, awake() - started, call.waits)
         return _Answer(response, sent)
 
     def _check(self, timeline: Timeline | None, foreign: dict[Pool, Fault]) -> None:
@@ -450,7 +471,7 @@ class Cluster:
             raise ClusterChanged(str(next(iter(foreign.values())))) from None
 
     def _have_all_failed(self, faults: dict[Pool, Fault]) -> bool:
-        return bool(faults) and all(member in faults for member in self._members.all())
+        return bool(faults) and all(member in faults for member in self.members.all())
 
     def _decode(self, timeline: Timeline, status: int, headers: Mapping[str, str], body: bytes) -> Message:
         """Return a response, or one message of a stream, only if it belongs to `timeline`."""
@@ -499,7 +520,7 @@ class Cluster:
                 member.close_streams(timeline.ended.reason)
             elif not fault.stays:
                 log.debug("request to %s failed: %s", member.address.text, error)
-                self._members.leave_failed(member)
+                self.members.leave_failed(member)
 
             self.last_failure = f"{member.address.text}: {fault}"
             if type(error) is Broken and not self.pin.has_contact:

@@ -8,13 +8,14 @@ import math
 import re
 import socket
 import ssl
-from collections.abc import Mapping
+from collections.abc import Coroutine, Mapping
 from typing import Any, NamedTuple, cast
 
-from .. import _threads
+from .. import _loop, _threads
 from .._latch import Interrupted, Latch, unless
 from .options import Address
 from .patience import Countdown, Patience, awake
+from .transport import SharedTransport
 
 #: Unread bytes above which a connection stops reading. Also the limit of a response head.
 _UNREAD_MAX = 1 << 20
@@ -56,7 +57,10 @@ async def connect(
 
     async def attempt(host: str, limit: float) -> Connection:
         connection = Connection()
-        if address.socket:
+        opening: Coroutine[Any, Any, object]
+        if loop is _loop.shared():
+            opening = SharedTransport.open(connection, address, host, tls)
+        elif address.socket:
             opening = loop.create_unix_connection(lambda: connection, address.socket, **secure)
         else:
             opening = loop.create_connection(lambda: connection, host, address.port, **secure)
@@ -160,6 +164,8 @@ class Connection(asyncio.BufferedProtocol):
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
+        #: The same transport, if other threads can use it.
+        self._shared: SharedTransport | None = None
         # Without a buffer, asyncio allocates 256 KiB for each read, which takes three system calls.
         self._buffer = memoryview(bytearray(1 << 16))
         self._received = bytearray()
@@ -173,23 +179,44 @@ class Connection(asyncio.BufferedProtocol):
         self._left: float = 0
         self._is_chunked = False
         self._keeps_alive = True
+        self._status = 0
         #: The headers of the latest response, in lower case.
         self.headers: Mapping[str, str] = {}
         #: Seconds without data after which reading raises `Silent`.
         self.patience = 0.0
         #: Time of `awake` after which reading raises `Silent` even if data still arrives.
         self.deadline = math.inf
+        #: Reading blocks the calling thread instead of suspending. This needs a shared transport.
+        self.blocks = False
 
     @property
     def is_reusable(self) -> bool:
         """Whether another request can be sent."""
         return self._keeps_alive and not (self._failure or self._left or self._is_chunked or self._received)
 
+    @property
+    def is_alive(self) -> bool:
+        """Whether the peer has kept an idle connection open. No loop watches a shared transport for that."""
+        if self._shared is not None:
+            return self._shared.is_quiet
+        return self.is_reusable and self._transport is not None and not self._transport.is_closing()
+
+    def rest(self) -> None:
+        """Detach a shared transport from the loop, so that any thread can use or close the connection."""
+        if self._shared is not None and not self._is_paused:
+            self._is_paused = True
+            self._shared.pause_reading()
+            self._silence.close()
+
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # The transports of uvloop do not inherit from those of asyncio.
         self._transport = cast(asyncio.Transport, transport)
+        if isinstance(transport, SharedTransport):
+            self._shared = transport
+            self.rest()
         raw = transport.get_extra_info("socket")
         with contextlib.suppress(OSError, AttributeError):
+            raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             for name, value in _KEEPALIVE.items():
                 raw.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
@@ -224,19 +251,32 @@ class Connection(asyncio.BufferedProtocol):
 
     async def send(self, request: bytes) -> int:
         """Send a request, and return the status of the response."""
+        self.write(request)
+        return await self.read_status()
+
+    def write(self, request: bytes) -> None:
+        """Send a request without reading."""
         if self._transport is None or self._transport.is_closing():
             raise self._rejection or NotConnected(self._failure or "the peer closed the connection")
         self._keeps_alive = False
+        self._status = 0
         self._transport.write(request)
 
-        status = 100
-        while status < 200:
-            head = self._take(await self._find(b"\r\n\r\n"))
+    async def read_status(self) -> int:
+        """Return the status of the response. After a failure or a cancellation, it may be called again."""
+        while self._status < 200:
+            end = await self._find(b"\r\n\r\n")
+            raw = bytes(self._received[:end])
             try:
-                status, self.headers, self._left, self._is_chunked, self._keeps_alive = _parse_head(head)
+                self._status, self.headers, self._left, self._is_chunked, self._keeps_alive = _parse_head(raw)
             except ValueError:
-                raise Broken(f"the response is not HTTP: {head[:40]!r}") from None
-        return status
+                raise Broken(f"the response is not HTTP: {raw[:40]!r}") from None
+            del self._received[:end]
+        return self._status
+
+    def unread(self, body: bytes) -> None:
+        """Make `read_all` return the body again."""
+        self._body[:0] = body
 
     async def read_all(self) -> bytes:
         """Return the whole body."""
@@ -313,17 +353,19 @@ class Connection(asyncio.BufferedProtocol):
             raise self._rejection or Broken(self._failure)
 
         before = len(self._received)
-        if self._is_paused:
-            self._is_paused = False
-            self._transport.resume_reading()
-
         timeout = max(min(self.patience, self.deadline - awake()), 0)
-        self._woken = self._loop.create_future()
-        self._silence.start(timeout, self._wake)
-        try:
-            await self._woken
-        finally:
-            self._silence.stop()
+        if self.blocks and self._shared is not None:
+            self._shared.read_within(timeout)
+        else:
+            if self._is_paused:
+                self._is_paused = False
+                self._transport.resume_reading()
+            self._woken = self._loop.create_future()
+            self._silence.start(timeout, self._wake)
+            try:
+                await self._woken
+            finally:
+                self._silence.stop()
         if len(self._received) == before and not self._failure:
             raise Silent(f"no response within {timeout:.1f} s")
 

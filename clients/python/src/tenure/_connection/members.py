@@ -38,6 +38,12 @@ class Members:
             members += pools[:count]
         return members
 
+    @property
+    def suspects(self) -> list[Pool]:
+        """The members that may belong to another cluster. Safe to read from any thread."""
+        in_use = (pools[: len(host.ips) or 1] for host, pools in self._pools.items())
+        return [pool for pools in in_use for pool in pools if pool.is_suspect]
+
     def count_servers(self) -> int:
         """Return the number of addresses. Of a name with both IP versions, only one version counts."""
         return sum(map(_count_servers, self._pools))

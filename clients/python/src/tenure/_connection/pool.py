@@ -1,10 +1,11 @@
 """The connections to one member."""
 
 import asyncio
+import contextlib
 import math
 
 from .. import _clock
-from .._latch import Latch
+from .._latch import Latch, schedule
 from .host import Host
 from .http import Connection, connect
 from .options import ATTEMPT_TIMEOUT, Options
@@ -25,9 +26,11 @@ class Pool:
         self._host = host
         self._index = index
         self._options = options
-        #: With the time of their last use, oldest first.
+        self._loop = asyncio.get_running_loop()
+        #: With the time of their last use, oldest first. Any thread may add or remove one.
         self._idle: list[tuple[float, Connection]] = []
-        self._busy: set[Connection] = set()
+        #: The connections that the event loop uses.
+        self.busy: set[Connection] = set()
         self._timer: asyncio.TimerHandle | None = None
         #: The busy connections that carry streams.
         self.streams: set[Connection] = set()
@@ -52,13 +55,28 @@ class Pool:
 
     async def take(self, timeout: float, may_block: bool = True) -> Connection:
         """Return an idle or a new connection, which must be given back."""
-        while self._idle:
-            used, connection = self._idle.pop()
-            if connection.is_reusable and _clock.now() - used < _IDLE_MAX:
-                self._busy.add(connection)
+        if (connection := self.lend()) is None:
+            return await self.open(min(timeout, ATTEMPT_TIMEOUT), may_block)
+        self.busy.add(connection)
+        return connection
+
+    def lend(self) -> Connection | None:
+        """Return an idle connection, if there is one, which is not counted as `busy`."""
+        while True:
+            try:
+                used, connection = self._idle.pop()
+            except IndexError:
+                return None
+            if _clock.now() - used < _IDLE_MAX and connection.is_alive:
                 return connection
             connection.close()
-        return await self.open(min(timeout, ATTEMPT_TIMEOUT), may_block)
+
+    def keep(self, connection: Connection) -> None:
+        """Add a reusable connection to the idle ones."""
+        connection.rest()
+        self._idle.append((_clock.now(), connection))
+        if self._timer is None:
+            schedule(self._loop, self._start_timer)
 
     async def open(self, timeout: float, may_block: bool = True) -> Connection:
         """Return a new connection, which must be given back. `may_block` is as in `Host.route`."""
@@ -69,20 +87,17 @@ class Pool:
         connection = await connect(self.address, ips, tls, started + timeout - awake(), silenced)
 
         self.connect_time = awake() - started
-        self._busy.add(connection)
+        self.busy.add(connection)
         return connection
 
     def give_back(self, connection: Connection, keep: bool) -> None:
         """Keep a connection for later requests, or close it."""
-        self._busy.discard(connection)
+        self.busy.discard(connection)
         self.streams.discard(connection)
-        if not (keep and connection.is_reusable):
+        if keep and connection.is_reusable:
+            self.keep(connection)
+        else:
             connection.close()
-            return
-
-        self._idle.append((_clock.now(), connection))
-        if self._timer is None:
-            self._sweep()
 
     def announce_move(self) -> None:
         """Make streams and waiting calls continue at the current member."""
@@ -100,8 +115,8 @@ class Pool:
 
     def close_idle(self) -> None:
         """Close the connections that are not in use."""
-        while self._idle:
-            self._idle.pop()[1].close()
+        while connection := self.lend():
+            connection.close()
 
     def close_streams(self, reason: str) -> None:
         """Close the connections that carry streams."""
@@ -111,14 +126,15 @@ class Pool:
     def close(self) -> None:
         """Close all connections, which fails the requests on them."""
         self.close_idle()
-        for connection in self._busy:
+        for connection in self.busy:
             connection.close("the client was closed")
+
+    def _start_timer(self) -> None:
+        self._timer = self._timer or self._loop.call_later(_SPARE_IDLE_MAX, self._sweep)
 
     def _sweep(self) -> None:
         self._timer = None
-        while self._idle:
-            limit = _SPARE_IDLE_MAX if len(self._idle) > 1 else _IDLE_MAX
-            if _clock.now() - self._idle[0][0] < limit:
-                self._timer = asyncio.get_running_loop().call_later(_SPARE_IDLE_MAX, self._sweep)
-                return
-            self._idle.pop(0)[1].close()
+        with contextlib.suppress(IndexError):
+            while _clock.now() - self._idle[0][0] >= (_SPARE_IDLE_MAX if len(self._idle) > 1 else _IDLE_MAX):
+                self._idle.pop(0)[1].close()
+            self._start_timer()

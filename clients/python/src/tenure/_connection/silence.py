@@ -8,11 +8,12 @@ import contextlib
 import math
 from collections.abc import Iterator
 
+from .. import _clock
 from .._latch import Latch, wait_any
 from .host import Spawn
 from .members import Members
 from .options import ATTEMPT_TIMEOUT
-from .patience import Patience, awake
+from .patience import Patience
 from .pool import Pool
 from .probes import PROBE_TIMEOUT, probe
 from .timeline import Pin
@@ -54,11 +55,11 @@ class SilenceDetector:
         self._passed: dict[Pool, float] = {}
 
     def on_response(self, member: Pool) -> None:
-        """Record any response, even an error."""
-        self._heard[member] = awake()
+        """Record any response, even an error. Like `on_success`, this is safe in any thread."""
+        self._heard[member] = _clock.now()
         check = self._checks.pop(member, None)
         if check is not None and not check.reason:
-            self._passed[member] = awake()
+            self._passed[member] = _clock.now()
             check.set("the member has responded")
 
     def on_success(self, member: Pool, duration: float, waits: bool) -> None:
@@ -68,15 +69,15 @@ class SilenceDetector:
         elif duration < self.pace.patience:
             self._passed.pop(member, None)
 
-    def watch(self, member: Pool, waits: bool = False) -> contextlib.AbstractContextManager[None]:
-        """Enclose an attempt, which needs a task only once it is overdue. `waits`: for a grant."""
-        return self._watch(member, waits) if self._members.has_choice else contextlib.nullcontext()
-
     @contextlib.contextmanager
-    def _watch(self, member: Pool, waits: bool) -> Iterator[None]:
+    def watch(self, member: Pool, waits: bool = False, age: float = 0.0) -> Iterator[None]:
+        """Enclose an attempt, which needs a task only once it is overdue. `waits`: for a grant."""
+        if not self._members.has_choice:
+            return (yield)
+
         tasks: list[asyncio.Task[None]] = []
         try:
-            with Patience(self.pace.patience) as overdue:
+            with Patience(self.pace.patience - age) as overdue:
                 overdue.on_set(lambda _: tasks.append(self._spawn(self._check_when_due(member, waits))))
                 yield
         finally:
@@ -86,17 +87,17 @@ class SilenceDetector:
     def check_if_idle(self) -> None:
         """Check the current member if it has answered nothing for long."""
         member = self._members.current
-        if awake() - self._heard.get(member, -math.inf) >= self.pace.patience * _WAITING_FACTOR:
+        if _clock.now() - self._heard.get(member, -math.inf) >= self.pace.patience * _WAITING_FACTOR:
             self._start_check(member)
 
     async def _check_when_due(self, member: Pool, waits: bool) -> None:
-        while (delay := self._due(member, waits) - awake()) > 0:
+        while (delay := self._due(member, waits) - _clock.now()) > 0:
             with Patience(delay) as passed:
                 await passed.wait()
         self._start_check(member)
 
     def _start_check(self, member: Pool) -> None:
-        is_running = member in self._checks and not self._checks[member].reason
+        is_running = (check := self._checks.get(member)) is not None and not check.reason
         if self._members.has_choice and not is_running:
             ended = self._checks[member] = Latch()
             self._spawn(self._check(member, ended)).add_done_callback(lambda _: ended.set("no response"))

@@ -49,10 +49,22 @@ class SplitDetector:
         self._next_round = -math.inf
         self._first_wait: asyncio.Task[None] | None = None
 
+    @property
+    def _is_round_due(self) -> bool:
+        return self._pin.timeline is not self._compared or _clock.now() >= self._next_round
+
+    @property
+    def is_ruled_out(self) -> bool:
+        """Whether `rule_out` has nothing to do. Safe to read from any thread."""
+        if not self._members.has_choice:
+            return True
+        has_waited = self._first_wait is not None and self._first_wait.done()
+        return has_waited and not self._is_round_due and not self._members.suspects
+
     def look(self) -> None:
         """Probe all other addresses in the background, if a round is due."""
         timeline = self._pin.timeline
-        if not self._members.has_choice or (timeline is self._compared and _clock.now() < self._next_round):
+        if not self._members.has_choice or not self._is_round_due:
             return
 
         self._compared = timeline
@@ -62,7 +74,7 @@ class SplitDetector:
 
     async def rule_out(self) -> None:
         """Raise `Refused` if another cluster serves beside the pinned one."""
-        if not self._members.has_choice:
+        if self.is_ruled_out:
             return
 
         self.look()
@@ -70,8 +82,7 @@ class SplitDetector:
         if not self._first_wait.done():
             await asyncio.wait([self._first_wait])
 
-        suspects = [member for member in self._members.all() if member.is_suspect]
-        for refusal in await asyncio.gather(*map(self._verify, suspects)):
+        for refusal in await asyncio.gather(*map(self._verify, self._members.suspects)):
             if refusal is not None:
                 raise refusal
 

@@ -7,6 +7,7 @@ import asyncio
 import math
 
 from .. import _clock
+from .._latch import schedule
 from .host import Spawn
 from .members import Members
 from .pool import Pool
@@ -42,25 +43,30 @@ class Surveyor:
         self._members = members
         self._pin = pin
         self._spawn = spawn
+        self._loop = asyncio.get_running_loop()
         self._term: object = None
         self._due = math.inf
         self._task: asyncio.Task[None] | None = None
 
     def on_success(self, member: Pool, response: Message, duration: float) -> None:
-        """Record a successful call, and start a survey if one is due."""
+        """Record a successful call, and start a survey if one is due. Safe to call from any thread."""
         if member is not self._members.current or not self._members.has_choice:
             return
 
         is_running = self._task is not None and not self._task.done()
         if duration >= _GAIN_MIN and _clock.now() >= self._due and not is_running:
             self._due = _clock.now() + _INTERVAL
-            self._task = self._spawn(self._survey(member))
+            schedule(self._loop, self._start, member)
 
         self._members.successes += 1
         term = response.get("header", {}).get("raft_term") or self._term
         if self._members.successes == _FIRST_CALLS or self._term not in (None, term):
             self._due = -math.inf
         self._term = term
+
+    def _start(self, member: Pool) -> None:
+        if self._members.has_choice:
+            self._task = self._spawn(self._survey(member))
 
     async def _survey(self, member: Pool) -> None:
         self._members.resolve_ahead()

@@ -76,7 +76,8 @@ class Pin:
             raise Mismatch(
                 "another cluster has responded", {"cluster_id": f"{cluster_id:x}"}, may_be_done=True
             )
-        timeline.revision = max(timeline.revision, revision)
+        if revision > timeline.revision:
+            timeline.revision = revision
         timeline.responses += 1
         timeline.stranded = ""
         timeline.ignorers.clear()

@@ -3,6 +3,7 @@
 import abc
 import asyncio
 import contextlib
+import logging
 import math
 import random
 from collections.abc import Callable, Coroutine, Iterable
@@ -11,6 +12,7 @@ from typing import Any
 from .. import _clock
 from .._callbacks import log, on_loop
 from .._connection.backoff import Backoff
+from .._connection.first_attempt import FirstAttempt
 from .._connection.options import ATTEMPT_TIMEOUT
 from .._connection.responses import Message, revision_of
 from .._latch import Interrupted, Latch, Notice, schedule, unless, wait_any
@@ -37,12 +39,16 @@ _REPEAT_AFTER = 30.0
 _OVERRUN = 2.0
 #: Seconds that running code gets to stop when the application itself takes its grant away.
 STOP_GRACE = 2.0
+RELEASED = "it was released"
 ENDED = "ACQUISITION_ENDED"
 HELD_TOO_LONG = "it was held for longer than hold_at_most"
 
+#: The grants of the running blocks around some code.
+type Around = Iterable[Acquisition]
+
 
 class Acquisition(abc.ABC):
-    """The life cycle that locks and terms share. Only reading it is safe from other threads."""
+    """The life cycle that locks and terms share. Other threads may read it, and make first attempts."""
 
     #: A shutdown lets the code under the grant continue for the grace period.
     gets_grace = True
@@ -53,7 +59,10 @@ class Acquisition(abc.ABC):
         self.cluster = session.cluster
         #: For messages, such as `lock jobs/nightly`.
         self.subject = subject
-        self.id = session.add(self)
+        #: Assigned by `HolderSession.add`.
+        self.id = 0
+        #: The owner ID of a released lock. With it, the server rewrites keys instead of adding some.
+        self.spare_owner = ""
         self.grants: list[Message] = []
         self.token = 0
         #: Time at which the grant ends even if the session is renewed.
@@ -65,7 +74,7 @@ class Acquisition(abc.ABC):
         #: The running calls of `to_thread`, which postpone the end.
         self.threads: set[asyncio.Future[Any]] = set()
         #: The grants of the running blocks in which this one was acquired.
-        self.around: Iterable[Acquisition] = ()
+        self.around: Around = ()
         #: The application released the grant while it was valid.
         self.is_released = False
         self._is_revoked = False
@@ -77,14 +86,12 @@ class Acquisition(abc.ABC):
         #: Receives the number of a question to a waiting candidate, if that needs a new rank.
         self.on_question: Callable[[int], None] | None = None
 
-        #: The grant may no longer be relied on.
-        self.loss = Latch()
-        #: Tells the application to stop. Unless it follows a loss, the grant stays valid.
-        self.stop_request = Latch()
-        self.loss.on_set(self.stop_request.set)
-        #: The same event, as the application sees it.
+        #: The request to stop, as the application sees it.
         self.notice = Notice()
-        self.stop_request.on_set(self.notice.set)
+        #: Tells the application to stop. Unless it follows a loss, the grant stays valid.
+        self.stop_request = Latch(self.notice)
+        #: The grant may no longer be relied on.
+        self.loss = Latch(self.stop_request)
         #: The application's code has stopped, so the end may be acknowledged.
         self.stopped = Latch()
         #: Nothing is left to do.
@@ -100,9 +107,12 @@ class Acquisition(abc.ABC):
         self._tasks: list[asyncio.Task[None]] = []
         self._request_seen: tuple[Message, str] | None = None
         self._listeners: list[Callable[[str], object]] = []
-        self._unsubscribe = session.loss.on_set(self.loss.set)
-        if session.is_closing:
-            self.loss.set(CLOSED)
+        #: The first attempt of the request or of the release.
+        self._first: FirstAttempt | None = None
+        #: The loop has begun the end. A caller's thread may set `stopped` earlier.
+        self._is_ending = False
+        #: The time from which the wait limit counts.
+        self.began = _clock.now()
 
     @abc.abstractmethod
     async def request(self, give_up: float) -> list[Message]:
@@ -176,25 +186,40 @@ class Acquisition(abc.ABC):
 
     def accept(self, grants: list[Message]) -> None:
         """Record the grants, and compare them with the newest report, as the response may be old."""
+        self._record(grants)
+        self.apply_report()
+
+    def _record(self, grants: list[Message]) -> None:
         self.grants = grants
         self.token = int(grants[0]["token"])
-        self.session.greatest_token = max(self.session.greatest_token, self.token)
-        self.apply_report()
+        if self.token > self.session.greatest_token:
+            self.session.greatest_token = self.token
+
+    def hand_to(self, caller: object, around: Around = (), for_block: bool = False) -> None:
+        """Record which code runs under the grant."""
+        self.around = around
+        self.acquirer = caller
+        self.runner = caller if for_block else None
+        if caller is not None and log.getEffectiveLevel() <= logging.DEBUG:
+            # A log has mutexes, which the caller's thread must not hold.
+            schedule(self.cluster.loop, log.debug, "acquired %s with token %d", self.subject, self.token)
 
     def apply_report(self) -> None:
         """React to the session's newest report."""
-        if self.token > self.session.report_revision:
+        # Read once, as the caller's thread may be recording the grant.
+        token = self.token
+        if token > self.session.report_revision:
             return
 
         entry = self.session.report.get(self.id, {})
         if question := entry.get("question"):
             self._answer(question, is_waiting=entry.get("state") == "WAITING")
 
-        if not self.token:
+        if not token:
             is_informed = entry or self.session.report_revision >= self._answered_at
             if is_informed and entry.get("state") != "WAITING":
                 self._news.set("the state has changed")
-        elif entry.get("state") != "GRANTED" or int(entry.get("token", 0)) != self.token:
+        elif entry.get("state") != "GRANTED" or int(entry.get("token", 0)) != token:
             self.apply_revocation(entry.get("revocation", {}))
         elif "handover" in entry:
             self._announce(entry["handover"], "to_candidate_id")
@@ -232,39 +257,35 @@ class Acquisition(abc.ABC):
 
     async def release(self, reason: str, caller: object) -> None:
         """End the grant on the application's request. Another's block first gets time to stop."""
-        if self.session.is_inherited:
+        if self.session.is_inherited or await self.release_at_once(caller, blocks=False):
             return
-        self._give_up(reason)
+        self.is_released |= bool(self.remaining)
+        self.loss.set(reason)
 
         if self.is_running and self.runner not in (None, caller):
             # If this wait is cancelled, the end of the block releases the grant.
             await wait_any(self.stopped, timeout=STOP_GRACE)
         await self.finish()
 
-    def start_release(self) -> None:
-        """End the grant of a block that has been left. `ended` tells when the server has confirmed that."""
-        self._give_up("it was released")
-        self.end()
+    async def release_at_once(self, caller: object, blocks: bool) -> bool:
+        """Release a valid lock in the thread or task that has acquired it. Return whether it has ended.
 
-    def _give_up(self, reason: str) -> None:
-        self.is_released |= bool(self.remaining)
-        self.loss.set(reason)
-
-    @property
-    def end_timeout(self) -> float:
-        """Seconds for which the application waits for `ended`."""
-        patience = ATTEMPT_TIMEOUT + 1 if self.session.remaining else 1
-        return min(patience, self.cluster.options.timeout)
+        If not, `end` must follow, which continues the attempt. With `blocks`, this never suspends.
+        """
+        return False
 
     async def finish(self) -> None:
         """End the acquisition, and wait briefly for the confirmation. Failures are only logged."""
         self.end()
         await self.stopped.wait()
-        await wait_any(self.ended, timeout=self.end_timeout)
+        patience = ATTEMPT_TIMEOUT + 1 if self.session.remaining else 1
+        await wait_any(self.ended, timeout=min(patience, self.cluster.options.timeout))
 
     def end(self) -> None:
         """End the acquisition in the background. Only `threads` may still run under its grant."""
-        if self.stopped.reason:
+        if self._is_ending or not self.is_released:
+            self._drop_first()
+        if self._is_ending:
             return
         if self.threads:
             next(iter(self.threads)).add_done_callback(lambda _: self.end())
@@ -284,28 +305,37 @@ class Acquisition(abc.ABC):
         task.add_done_callback(lambda _: self.discard())
         self._tasks.append(task)
 
+    def end_soon(self) -> None:
+        """End the acquisition from any thread. The caller's next request already knows of that."""
+        if not self.session.is_inherited:
+            if not self._is_ending:
+                self.session.ending.add(self)
+            schedule(self.cluster.loop, self.end)
+
     def discard(self) -> None:
         """Finish locally, as nothing needs to be sent to the server."""
-        if not self.ended.reason:
-            self._stop()
-            self.session.remove(self)
-            self.ended.set("ended")
+        self._stop()
+        self._drop_first()
+        self.session.remove(self)
+        self.ended.set("ended")
+
+    def _drop_first(self) -> None:
+        # An attempt that is not open belongs to its caller.
+        if self._first is not None and self._first.is_open:
+            self._first.close()
 
     def _stop(self) -> None:
-        if not self.stopped.reason:
-            self.loss.set("it was released")
-            self.stopped.set("stopped")
-            self._unsubscribe()
-            self._listeners.clear()
+        self._is_ending = True
+        self.loss.set(RELEASED)
+        self.stopped.set("stopped")
+        self._listeners.clear()
         while self._tasks:
             self._tasks.pop().cancel()
 
     async def _end(self) -> None:
         with contextlib.suppress(Error):
             if self.is_released and not self._unanswered and await self._release():
-                # Saves an iteration of the loop. This task must not cancel itself.
-                self._tasks.clear()
-                return self.discard()
+                return
 
         backoff = Backoff()
         while True:
@@ -323,20 +353,21 @@ class Acquisition(abc.ABC):
     async def _end_in_any_state(self) -> None:
         await self.session.end_acquisitions(self.cluster, [self.id])
 
-    async def call(self, path: str, request: Message) -> Message:
+    async def call(self, path: str, request: Message, first: FirstAttempt | None = None) -> Message:
         """Send a request that names this acquisition. No cluster with another ID receives it."""
-        return await self.cluster.call(path, request, timeline=self.session.timeline)
+        return await self.cluster.call(path, request, timeline=self.session.timeline, first=first)
 
     async def _send(self, path: str, request: Message, give_up: float, wait: float = 0.0) -> Message:
         """Send the request. Return an empty message if the cluster is unavailable before `give_up`."""
         # Keeps a request from starting after the end.
         self.check()
         self._left_nothing = False
-        self._news = Latch()
+        if (first := self._first) is None or not first.is_open:
+            self._news = Latch()
         request = {**request, "acquisition_id": self.id}
 
         try:
-            response = await self.cluster.call(path, request, wait=wait, sent=self._unanswered)
+            response = await self.cluster.call(path, request, wait=wait, sent=self._unanswered, first=first)
         except ClusterChanged, Untrusted:
             self.check()
             raise
@@ -403,27 +434,35 @@ async def acquire[Kind: Acquisition](
     wait: float | None,
     refusal: Latch,
     *stops: Latch,
+    begun: Kind | None = None,
 ) -> Kind:
     """Return an acquisition with a valid grant. After any failure, nothing stays held or queued.
 
-    Raise `Closed` once the scope is closed, or a shutdown sets `refusal`.
+    Raise `Closed` once the scope is closed, or a shutdown sets `refusal`. The request continues with an
+    acquisition that the caller has `begun`.
     """
     if wait is not None and math.isnan(wait):
         raise ValueError("wait must be a number of seconds or None, got nan")
-    give_up = math.inf if wait is None else _clock.now() + wait
+    began = _clock.now() if begun is None else begun.began
+    give_up = math.inf if wait is None else began + wait
     # Without a limit, a wrong address must lead to an error instead of an endless wait.
     outage_limit = -math.inf if wait is None else give_up
     # A request that does not wait is limited by the client's timeout, like any other call.
-    cutoff = _clock.now() + with_overrun(wait) if wait and wait > 0 else math.inf
-    await scope.settle(cutoff)
+    cutoff = began + with_overrun(wait) if wait and wait > 0 else math.inf
+    if begun is None:
+        await scope.settle(cutoff)
 
     backoff = Backoff()
     while True:
         session = None
         try:
-            session = await scope.session(ttl, refusal, *stops, timeout=cutoff - _clock.now())
-            await session.admit(give_up, cutoff, refusal, *stops)
-            acquisition = create(session)
+            if begun is None:
+                session = await scope.session(ttl, refusal, *stops, timeout=cutoff - _clock.now())
+                await session.admit(give_up, cutoff, refusal, *stops)
+                session.add(acquisition := create(session))
+            else:
+                acquisition, begun = begun, None
+                session = acquisition.session
             if await _obtain(acquisition, give_up, cutoff, refusal):
                 return acquisition
         except Interrupted:
@@ -459,7 +498,6 @@ async def _obtain(acquisition: Acquisition, give_up: float, cutoff: float, refus
         if refusal.reason:
             raise Closed(refusal.reason)
         if acquisition.remaining:
-            log.debug("acquired %s with token %d", acquisition.subject, acquisition.token)
             return True
         acquisition.session.check()
         if acquisition.loss.reason in (HELD_TOO_LONG, CLOSED):
@@ -483,7 +521,7 @@ async def _obtain(acquisition: Acquisition, give_up: float, cutoff: float, refus
 async def _request(acquisition: Acquisition, give_up: float) -> list[Message]:
     """Wait for the grants. Raise `Refused` if a second cluster serves before or after that."""
     await acquisition.cluster.split.rule_out()
-    grants = await acquisition.request(give_up)
+    grants = acquisition.grants or await acquisition.request(give_up)
     await acquisition.cluster.split.rule_out()
     return grants
 

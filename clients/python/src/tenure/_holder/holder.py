@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import copy
 import functools
+import itertools
 import os
 import secrets
 import socket
@@ -57,7 +58,8 @@ class HolderSession(Session):
         self.is_closing = False
         #: Set when closing is complete, which running blocks postpone.
         self.closed = Latch()
-        #: All acquisitions whose end the server has not confirmed.
+        #: All acquisitions whose end the server has not confirmed. The threads of blocking callers change
+        #: this set and those below, so iterate over a copy.
         self.acquisitions: set[Acquisition] = set()
         #: Those that are being ended, and those of them that were not released in the regular way.
         self.ending: set[Acquisition] = set()
@@ -65,10 +67,8 @@ class HolderSession(Session):
         self._has_room = Latch()
         #: The live candidacies, by election and candidate ID.
         self.candidacies: dict[tuple[str, str], Acquisition] = {}
-        #: Number of calls that wait at the server for a lock.
-        self.waiting_calls = 0
-        #: Owner IDs of released locks. With one of these, the server rewrites keys instead of adding some.
-        self.spare_owners: list[str] = []
+        #: The acquisitions whose calls wait at the server for a lock.
+        self.waiting: set[Acquisition] = set()
 
         #: The newest report: its revision, and its entries by acquisition id.
         self.report_revision = 0
@@ -78,13 +78,15 @@ class HolderSession(Session):
         self._watched_at = _clock.now()
         #: The last deadline that `_renew_directly` has tried to extend.
         self._tried_directly: Deadline | None = None
-        self._slots = 0
-        self._finished: list[int] = []
+        self._slots = itertools.count()
+        #: The finished ids, each with its spare owner ID.
+        self._finished: list[tuple[int, str]] = []
         self._to_end: set[int] = set()
         self._ending: asyncio.Task[None] | None = None
         self._sweeping: asyncio.Task[None] | None = None
         self._tasks.append(cluster.spawn(self._follow()))
         self._tasks[0].add_done_callback(self._resume_renewals)
+        self.loss.on_set(self._lose_acquisitions)
 
     @staticmethod
     async def open(cluster: Cluster, ttl: int, on_change: Callable[[], None]) -> HolderSession:
@@ -109,12 +111,12 @@ class HolderSession(Session):
     @property
     def is_idle(self) -> bool:
         """Whether the application has finished with all acquisitions."""
-        return all(acquisition.stopped.reason for acquisition in self.acquisitions)
+        return all(acquisition.stopped.reason for acquisition in self.acquisitions.copy())
 
     @property
     def in_use(self) -> list[Acquisition]:
         """The grants that closing must keep."""
-        return [acquisition for acquisition in self.acquisitions if acquisition.is_in_use]
+        return [acquisition for acquisition in self.acquisitions.copy() if acquisition.is_in_use]
 
     async def admit(self, give_up: float, cutoff: float, *stops: Latch) -> None:
         """Wait while many abandoned acquisitions are being ended, as each may block a lock until then."""
@@ -125,25 +127,35 @@ class HolderSession(Session):
             if not await wait_any(self._has_room, self.loss, *stops, timeout=give_up - _clock.now()):
                 raise Unavailable("the cluster has not yet ended the cancelled requests of this client")
 
-    def add(self, acquisition: Acquisition) -> int:
-        """Return the id for a new acquisition."""
+    def add(self, acquisition: Acquisition) -> None:
+        """Register a new acquisition and assign its id, from any thread."""
+        try:
+            finished, acquisition.spare_owner = self._finished.pop()
+        except IndexError:
+            finished = next(self._slots) << _SEQUENCE_BITS
+        acquisition.id = finished + 1
+
         self.acquisitions.add(acquisition)
-        if self._finished:
-            return self._finished.pop() + 1
-        self._slots += 1
-        return (self._slots - 1) << _SEQUENCE_BITS | 1
+        if self.loss.reason or self.is_closing:
+            acquisition.loss.set(self.loss.reason or CLOSED)
 
     def remove(self, acquisition: Acquisition) -> None:
-        """Forget an acquisition. If a report still lists it, it is ended again."""
-        self.acquisitions.remove(acquisition)
+        """Forget an acquisition, from any thread. If a report still lists it, it is ended again."""
         self.ending.discard(acquisition)
-        self.abandoned.discard(acquisition)
-        if len(self.abandoned) < ABANDONED_MAX:
-            self._has_room.set("there is room")
+        self.waiting.discard(acquisition)
+        if acquisition in self.abandoned:
+            self.abandoned.discard(acquisition)
+            if len(self.abandoned) < ABANDONED_MAX:
+                self._has_room.set("there is room")
 
-        self._finished.append(acquisition.id)
+        # Of two callers, only one may pass on the id.
+        try:
+            self.acquisitions.remove(acquisition)
+        except KeyError:
+            return
+        self._finished.append((acquisition.id, acquisition.spare_owner))
         if self.loss.reason and not self.acquisitions:
-            self._on_change()
+            schedule(self.cluster.loop, self._on_change)
 
     async def end_acquisitions(self, cluster: Cluster, ids: list[int]) -> None:
         """End acquisitions, whatever their state.
@@ -185,7 +197,8 @@ class HolderSession(Session):
             return await self._end_idle()
 
         self.loss.set(CLOSED)
-        if not self.is_overdue and (handles := [one for one in self.acquisitions if one.is_unreleased]):
+        handles = [one for one in self.acquisitions.copy() if one.is_unreleased]
+        if handles and not self.is_overdue:
             subjects = ", ".join(sorted(handle.subject for handle in handles))
             warn(f"the client was closed before the release of {subjects}, which is left to expire")
             try:
@@ -203,7 +216,7 @@ class HolderSession(Session):
 
     async def _end_idle(self) -> None:
         # Blocks may end meanwhile.
-        while idle := [one for one in self.acquisitions if not (one.is_in_use or one.is_unreleased)]:
+        while idle := [one for one in self.acquisitions.copy() if not (one.is_in_use or one.is_unreleased)]:
             for acquisition in idle:
                 acquisition.end()
             await idle[0].ended.wait()
@@ -228,12 +241,16 @@ class HolderSession(Session):
         """Keep renewing while blocks clean up after all tasks were cancelled, as `asyncio.run` does."""
 
         async def renew() -> None:
-            while self.remaining and (blocks := [one for one in self.acquisitions if one.is_running]):
+            while self.remaining and (blocks := [one for one in self.in_use if one.is_running]):
                 with contextlib.suppress(Interrupted):
                     await unless(self._renew(), blocks[0].stopped, self.loss)
 
         if self.in_use and self.remaining and not self.cluster.is_closed:
             self.cluster.spawn(renew())
+
+    def _lose_acquisitions(self, reason: str) -> None:
+        for acquisition in self.acquisitions.copy():
+            acquisition.loss.set(reason)
 
     def _on_lost(self) -> None:
         super()._on_lost()
@@ -253,7 +270,7 @@ class HolderSession(Session):
             self._renew_directly(min(step, self.remaining / 2, _DIRECT_RENEWAL_MAX))
 
         # A waiter may have no open attempt that could become overdue.
-        if any(not acquisition.token for acquisition in self.acquisitions):
+        if any(not acquisition.token for acquisition in self.acquisitions.copy()):
             self.cluster.silence.check_if_idle()
 
         self._watched_at = _clock.now()
@@ -288,7 +305,9 @@ class HolderSession(Session):
             log.info("cannot renew session %x from a blocked event loop: %s", self.id, error)
 
     def _beat_request(self) -> tuple[int, Message]:
-        known = max(self.report_revision, self.greatest_token)
+        # Threads that race may have stored the smaller of two tokens.
+        tokens = [acquisition.token for acquisition in self.acquisitions.copy()]
+        known = max(self.report_revision, self.greatest_token, *tokens)
         return known, {"sessions": [self.id], "report": True, "known_revision": max(known, 1)}
 
     async def _beat(self) -> float:
@@ -328,7 +347,7 @@ class HolderSession(Session):
 
     async def _sweep(self) -> None:
         """End what the report lists although it is finished here. The next renewal retries."""
-        live = {one.id for one in self.acquisitions if not one.stopped.reason or one.failure}
+        live = {one.id for one in self.acquisitions.copy() if not one.stopped.reason or one.failure}
         if finished := sorted(self.report.keys() - live):
             with contextlib.suppress(Error):
                 await self.end_acquisitions(self.cluster, finished)

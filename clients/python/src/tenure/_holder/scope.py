@@ -9,9 +9,10 @@ import weakref
 from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Coroutine
 from typing import Any
 
-from .. import _clock, _failures
+from .. import _clock, _failures, _loop
 from .._callbacks import log, on_loop
 from .._connection.cluster import Cluster
+from .._connection.first_attempt import FirstAttempt
 from .._connection.options import Options
 from .._connection.responses import Message
 from .._connection.timeline import Pin, Timeline
@@ -84,8 +85,7 @@ class Scope:
     async def session(self, ttl: int, *stops: Latch, timeout: float) -> HolderSession:
         """Return the session for this TTL, opened if necessary. Raise `Interrupted` after `timeout`."""
         self._check(*stops)
-        session = self._by_ttl.get(ttl)
-        if session is not None and session.is_renewed and not session.is_closing:
+        if session := self.usable_session(ttl):
             return session
 
         opening = self._opening.get(ttl)
@@ -100,6 +100,16 @@ class Scope:
 
         self._check(*stops)
         return opening.result()
+
+    def usable_session(self, ttl: int) -> HolderSession | None:
+        """Return the session for this TTL if it is open. Safe to call from any thread."""
+        session = self._by_ttl.get(ttl)
+        return session if session is not None and session.is_renewed and not session.is_closing else None
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether a closing or a shutdown has begun."""
+        return bool(self.closed.reason or self.is_retired or self.shutdown.begun.reason)
 
     async def settle(self, give_up: float = math.inf) -> None:
         """Wait until this loop's watches of the cluster have started, so that they see the next call."""
@@ -246,6 +256,12 @@ class Scopes:
             raise Closed
         return scope
 
+    def ready(self, blocks: bool) -> Scope | None:
+        """Return the caller's scope if a first attempt can start at once. `blocks`: it runs on no loop."""
+        loop = (_loop.shared() if _loop.can_run() else None) if blocks else asyncio.get_running_loop()
+        scope = None if loop is None else self._by_loop.get(loop)
+        return None if scope is None or scope.is_ending or starting else scope
+
     def reopen(self) -> None:
         """Make the client usable at once, even if it is still closing. A shutdown is final."""
         if not self.shutdown.begun.reason:
@@ -293,6 +309,23 @@ class Scopes:
         scope = self._for_new_call()
         await scope.settle()
         return await scope.cluster.call(path, request, repeat=repeat, timeline=timeline)
+
+    async def call_blocking(
+        self, path: str, request: Message, *, repeat: bool = True, timeline: Timeline | None = None
+    ) -> Message:
+        """Send a request like `call`, but block the calling thread instead of suspending."""
+        scope = self.ready(blocks=True)
+        if scope is None or self.state.value != "connected":
+            return _loop.run(self.call(path, request, repeat=repeat, timeline=timeline))
+
+        first = FirstAttempt(scope.cluster, timeline or self.pin.timeline, path, waits=False, blocks=True)
+        try:
+            if (response := await first.send(request, None, [])) is not None:
+                return response
+            return _loop.run(scope.cluster.call(path, request, repeat=repeat, timeline=timeline, first=first))
+        except BaseException:
+            schedule(scope.cluster.loop, first.close)
+            raise
 
     async def lease(self, ttl: int) -> Session:
         """Grant a lease that ends with the client."""

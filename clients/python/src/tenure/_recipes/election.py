@@ -6,7 +6,7 @@ import functools
 import math
 import secrets
 import socket
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Unpack
 
@@ -364,7 +364,7 @@ class Candidacy(Holding[Term]):
         task = asyncio.current_task()
         return await self._acquire(enclosing(task), task)
 
-    async def _request_grant(self, around: list[Acquisition], caller: object) -> Term:
+    async def _acquire(self, around: Iterable[Acquisition], caller: object, for_block: bool = False) -> Term:
         self._mark_used()
         election = self._election
         scopes = election._scopes
@@ -385,6 +385,7 @@ class Candidacy(Holding[Term]):
         )
         log.info("leading election %s with token %d", election.name, campaign.token)
         election._latest_term = campaign
+        campaign.hand_to(caller, around, for_block)
         return Term(campaign, election.name)
 
 

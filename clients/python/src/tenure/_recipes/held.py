@@ -4,11 +4,12 @@ import abc
 import asyncio
 import contextlib
 import contextvars
+import functools
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, cast
 
-from .._holder.acquisition import Acquisition
+from .._holder.acquisition import RELEASED, Acquisition
 from .._holder.session import CLOSED, Session
 from .._latch import schedule
 from ..errors import Lost
@@ -32,16 +33,19 @@ class Held:
 
     def __init__(self, acquisition: Acquisition) -> None:
         self._acquisition = acquisition
-        guards = [grant["guard"] for grant in acquisition.grants]
         #: The fencing token. Later grants of the same name have greater tokens.
         #: docs/guides/fencing.md shows how a database uses it to reject a former holder.
         self.token = acquisition.token
         #: Proves the grant in the header `tenure-guard` of a write.
-        self.guard = ",".join(str(guard["text"]) for guard in guards)
-        #: Keys and values, whose writes fail with `Stale` once the grant has ended.
-        self.kv = Kv(acquisition.scopes, [guard["compare"] for guard in guards], acquisition.session.timeline)
+        self.guard = ",".join([grant["guard"]["text"] for grant in acquisition.grants])
         self.session: Session = acquisition.session
         self.loss = acquisition.notice
+
+    @functools.cached_property
+    def kv(self) -> Kv:
+        """Keys and values, whose writes fail with `Stale` once the grant has ended."""
+        compares = [grant["guard"]["compare"] for grant in self._acquisition.grants]
+        return Kv(self._acquisition.scopes, compares, self.session.timeline)
 
     @property
     def remaining(self) -> float:
@@ -252,16 +256,8 @@ class Holding[Grant: Held](abc.ABC):
         self._entered: list[Block] = []
 
     @abc.abstractmethod
-    async def _request_grant(self, around: Any, caller: object) -> Grant:
-        """Wait for a grant for the thread or task `caller`, inside the blocks of the grants `around`."""
-
     async def _acquire(self, around: Iterable[Acquisition], caller: object, for_block: bool = False) -> Grant:
-        """Wait for a grant, and record which code runs under it."""
-        held = await self._request_grant(around, caller)
-        held._acquisition.around = around
-        held._acquisition.acquirer = caller
-        held._acquisition.runner = caller if for_block else None
-        return held
+        """Wait for a grant for the thread or task `caller`, inside the blocks of the grants `around`."""
 
     async def __aenter__(self) -> Grant:
         task = asyncio.current_task()
@@ -278,4 +274,4 @@ class Holding[Grant: Held](abc.ABC):
             block.forget(self._entered)
             block.leave(error)
         finally:
-            await block.acquisition.release("it was released", block.acquisition.runner)
+            await block.acquisition.release(RELEASED, block.acquisition.runner)

@@ -171,6 +171,7 @@ class Kv:
         self, scopes: Scopes, compares: Sequence[Message] = (), timeline: Timeline | None = None
     ) -> None:
         self._scopes = scopes
+        self._call = scopes.call
         self._compares = list(compares)
         #: The only timeline in which the guard can hold.
         self._timeline = timeline
@@ -184,7 +185,7 @@ class Kv:
 
     async def get(self, key: Text) -> Pair | None:
         """Return a key, or `None` if it does not exist."""
-        found = await self._scopes.call("/v3/kv/range", {"key": encode(key)})
+        found = await self._call("/v3/kv/range", {"key": encode(key)})
         return _pair(found["kvs"][0]) if found.get("kvs") else None
 
     async def list(self, prefix: Text, *, limit: int = 0) -> Listing:
@@ -202,7 +203,7 @@ class Kv:
         timeline = self._scopes.pin.timeline
         while True:
             request["limit"] = min(size, limit - len(pairs)) if limit else size
-            response = await self._scopes.call("/v3/kv/range", request, timeline=timeline)
+            response = await self._call("/v3/kv/range", request, timeline=timeline)
             page = [_pair(kv) for kv in response.get("kvs", [])]
             pairs.extend(page)
             # The headers of later pages have the current revision, not the requested one.
@@ -218,7 +219,7 @@ class Kv:
         """Write a key and return the revision. With `ttl`, it is deleted after so many seconds."""
         if ttl:
             # A retry can leave an empty lease behind, which expires.
-            granted = await self._scopes.call("/v3/lease/grant", {"TTL": whole_seconds("ttl", ttl)})
+            granted = await self._call("/v3/lease/grant", {"TTL": whole_seconds("ttl", ttl)})
             lease = int(granted["ID"])
         request = {"key": encode(key), "value": encode(value), "lease": lease}
         return await self._write("/v3/kv/put", request, Put(key, value, lease))
@@ -245,7 +246,7 @@ class Kv:
             inner = done["responses"][0]["response_txn"]
             return txn_result(inner, int(done["header"]["revision"]))
         is_read = all(isinstance(operation, Get) for operation in [*then, *otherwise])
-        done = await self._scopes.call("/v3/kv/txn", request, repeat=is_read)
+        done = await self._call("/v3/kv/txn", request, repeat=is_read)
         return txn_result(done, int(done["header"]["revision"]))
 
     def watch(self, key: Text, *, prefix: bool = False, revision: int = 0) -> Feed[Change]:
@@ -259,12 +260,12 @@ class Kv:
     async def _write(self, path: str, request: Message, operation: Operation) -> int:
         if self._compares:
             return int((await self._guarded(operation.message()))["header"]["revision"])
-        done = await self._scopes.call(path, request, repeat=False)
+        done = await self._call(path, request, repeat=False)
         return int(done["header"]["revision"])
 
     async def _guarded(self, operation: Message) -> Message:
         request = {"compare": self._compares, "success": [operation]}
-        done = await self._scopes.call("/v3/kv/txn", request, repeat=False, timeline=self._timeline)
+        done = await self._call("/v3/kv/txn", request, repeat=False, timeline=self._timeline)
         if not done.get("succeeded"):
             raise Stale(
                 "the guard does not hold: the grant has ended; stop, and acquire again before writing"

@@ -6,19 +6,20 @@ import copy
 import inspect
 import math
 import os
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import datetime
 from typing import cast
 
 from .. import _clock
 from .._callbacks import log
 from .._clock import Duration
+from .._connection.first_attempt import FirstAttempt
 from .._connection.options import ATTEMPT_TIMEOUT
 from .._connection.responses import Message
-from .._holder.acquisition import HELD_TOO_LONG, STOP_GRACE, Acquisition, acquire
-from .._holder.holder import HolderSession, with_identity
-from .._holder.scope import Scopes
-from .._latch import wait_any
+from .._holder.acquisition import HELD_TOO_LONG, RELEASED, STOP_GRACE, Acquisition, Around, acquire
+from .._holder.holder import ABANDONED_MAX, HolderSession, with_identity
+from .._holder.scope import Scope, Scopes
+from .._latch import schedule, wait_any
 from ..errors import Busy, Deadlock, Error, Lost, OutcomeUnknown, Unavailable
 from .held import Held, Holding, enclosing
 from .lock_info import LockInfo, busy, inspect_request, lock_info
@@ -29,6 +30,8 @@ from .runner import Runner, schedule_of
 _FIRST_WAIT = 1.0
 #: Maximum number of such requests per session. Other waiters need no connection at all.
 _WAITING_CALLS_MAX = 8
+_ACQUIRE = "/v1/locks/acquire"
+_RELEASE = "/v1/locks/release"
 
 Names = str | Sequence[str]
 
@@ -51,7 +54,7 @@ class Locked(Held):
         A block in another task first gets 2 s to end. If no member responds, this continues in the
         background while the session lasts.
         """
-        await self._acquisition.release("it was released", asyncio.current_task())
+        await self._acquisition.release(RELEASED, asyncio.current_task())
 
 
 class Lock(Holding[Locked]):
@@ -257,31 +260,97 @@ class Lock(Holding[Locked]):
         limited._waiting_job = job
         return limited
 
-    async def _request_grant(self, around: Iterable[Acquisition], caller: object) -> Locked:
+    def _begin(self, around: Around, blocks: bool) -> _LockAcquisition | None:
+        """Return an acquisition for `try_acquire`, unless the request needs a task or has to wait."""
+        needs_task = self._waiting_job is not None or self._hold_at_most is not None
+        if needs_task or math.isnan(self._wait or 0) or (scope := self._scopes.ready(blocks)) is None:
+            return None
+        session = scope.usable_session(self._ttl)
+        if session is None or len(session.abandoned) >= ABANDONED_MAX or not scope.cluster.split.is_ruled_out:
+            return None
+        return _LockAcquisition(self, scope, session, around)
+
+    async def _acquire(
+        self, around: Around, caller: object, for_block: bool = False, begun: _LockAcquisition | None = None
+    ) -> Locked:
+        """`begun` is an acquisition whose `try_acquire` has failed in a blocking caller."""
+
         def create(session: HolderSession) -> _LockAcquisition:
-            return _LockAcquisition(self, session, around)
+            return _LockAcquisition(self, scope, session, around)
+
+        if begun is None:
+            begun = self._begin(around, blocks=False)
+            if begun is not None and await begun.try_acquire(caller, for_block, blocks=False):
+                return Locked(begun)
 
         with self._scopes.shutdown.refusal_for(caller, enclosing()) as refusal:
-            scope = (self._waiting_job and self._waiting_job.scope) or self._scopes.open()
-            return Locked(await acquire(scope, create, self._ttl, self._wait, refusal))
+            given = begun or self._waiting_job
+            scope = (given and given.scope) or self._scopes.open()
+            acquisition = await acquire(scope, create, self._ttl, self._wait, refusal, begun=begun)
+        acquisition.hand_to(caller, around, for_block)
+        return Locked(acquisition)
 
 
 class _LockAcquisition(Acquisition):
-    def __init__(self, lock: Lock, session: HolderSession, around: Iterable[Acquisition]) -> None:
+    def __init__(self, lock: Lock, scope: Scope, session: HolderSession, around: Around) -> None:
         super().__init__(lock._scopes, session, f"lock {', '.join(lock.names)}")
+        self.scope = scope
         self._lock: Lock = lock
-        self._owner: str = session.spare_owners.pop() if session.spare_owners else os.urandom(8).hex()
-        self._identity = {"session_id": session.id, "owner_id": self._owner}
+        self._identity: Message = {}
         self._outer = around
+        #: The latest request, and the seconds for which the server may hold its response.
+        self._message: Message = {}
+        self._wait = 0.0
+
+    async def try_acquire(self, caller: object, for_block: bool, blocks: bool) -> bool:
+        """Make the first attempt in the thread or task `caller`. Return whether that now has a valid grant.
+
+        If not, `acquire` must continue the acquisition. With `blocks`, this never suspends.
+        """
+        session = self.session
+        give_up = math.inf if self._lock._wait is None else self.began + self._lock._wait
+        try:
+            session.add(self)
+            if self._predecessors(give_up):
+                return False
+            self._prepare(give_up)
+            self._first = FirstAttempt(self.cluster, session.timeline, _ACQUIRE, self._wait > 0, blocks)
+
+            # In this order, a closing either stops the request, or ends it at the server.
+            self._left_nothing = False
+            if self.loss.reason:
+                return False
+            if not (response := await self._first.send(self._message, "GRANTED", self._unanswered)):
+                return False
+
+            self._unanswered.pop()
+            session.waiting.discard(self)
+            self._record(response["grants"])
+
+            # In this order, a report or a closing either sees the grant in use, or is seen here.
+            self.hand_to(caller, self._outer, for_block)
+            is_valid = self.token > session.report_revision and self.remaining
+            if not is_valid or self.scope.is_ending or not self.cluster.split.is_ruled_out:
+                self.hand_to(None)
+                return False
+            return True
+        except BaseException:
+            self.end_soon()
+            raise
 
     async def request(self, give_up: float) -> list[Message]:
         job = self._lock._waiting_job
         request = self._request(give_up)
         return await (request if job is None else job.wait(self, request))
 
-    async def _request(self, give_up: float) -> list[Message]:
+    def _prepare(self, give_up: float) -> None:
+        """Compose the first request."""
+        owner = self.spare_owner or os.urandom(8).hex()
+        self.spare_owner = ""
+        self._identity = {"session_id": self.session.id, "owner_id": owner, "acquisition_id": self.id}
+
         queues = give_up > _clock.now()
-        request: Message = {
+        self._message = {
             **self._identity,
             "locks": self._lock._specs,
             "labels": with_identity(self._lock._labels),
@@ -290,16 +359,31 @@ class _LockAcquisition(Acquisition):
             "notify": queues,
         }
         if self._lock._delay is not None:
-            request["delay_s"] = self._lock._delay
+            self._message["delay_s"] = self._lock._delay
 
-        if give_up - _clock.now() < ATTEMPT_TIMEOUT:
-            await self._wait_for_predecessors()
-
-        has_room = self.session.waiting_calls < _WAITING_CALLS_MAX
+        self.session.waiting.add(self)
+        has_room = len(self.session.waiting) <= _WAITING_CALLS_MAX
         # Inside another block, the request may be a deadlock, which must be reported at once.
-        wait = _FIRST_WAIT if has_room and not any(self._outer) else 0.0
+        self._limit_wait(_FIRST_WAIT if has_room and not any(self._outer) else 0.0, give_up)
+
+    def _limit_wait(self, wait: float, give_up: float) -> None:
+        self._wait = max(min(wait, give_up - _clock.now()), 0)
+        # A request that does not wait at all does not join the queue.
+        self._message["wait_ms"] = max(math.ceil(self._wait * 1000), 1) if self._message["keep_place"] else 0
+        if not self._wait:
+            self.session.waiting.discard(self)
+
+    async def _request(self, give_up: float) -> list[Message]:
+        if not self._message:
+            patience = _clock.now() + min(ATTEMPT_TIMEOUT, self.cluster.options.timeout)
+            for other in self._predecessors(give_up):
+                await wait_any(other.ended, timeout=patience - _clock.now())
+            self._prepare(give_up)
+
+        queues = self._message["keep_place"]
         while True:
-            response = await self._attempt(request, give_up, max(min(wait, give_up - _clock.now()), 0))
+            response = await self._send(_ACQUIRE, self._message, give_up, self._wait)
+            self._limit_wait(0.0 if response else self._wait, give_up)
             if response.get("outcome") == "GRANTED":
                 return list(response["grants"])
             if not response:
@@ -313,27 +397,17 @@ class _LockAcquisition(Acquisition):
             await self._refuse_deadlock()
             if (grant := await self._wait_for_report(give_up)) and len(self._lock.names) == 1:
                 return [{**grant, "name": self._lock.names[0]}]
-            wait = 0.0
 
-    async def _wait_for_predecessors(self) -> None:
-        """Keep an interrupted request or release of this client from making the lock look busy."""
-        give_up = _clock.now() + min(ATTEMPT_TIMEOUT, self.cluster.options.timeout)
-        for other in [one for one in self.session.ending if one.subject == self.subject]:
-            await wait_any(other.ended, timeout=give_up - _clock.now())
-
-    async def _attempt(self, request: Message, give_up: float, wait: float) -> Message:
-        # A request that does not wait at all does not join the queue.
-        wait_ms = max(math.ceil(wait * 1000), 1) if request["keep_place"] else 0
-        self.session.waiting_calls += bool(wait)
-        try:
-            return await self._send("/v1/locks/acquire", {**request, "wait_ms": wait_ms}, give_up, wait)
-        finally:
-            self.session.waiting_calls -= bool(wait)
+    def _predecessors(self, give_up: float) -> list[Acquisition]:
+        """Return this client's interrupted requests and releases that could make the lock look busy."""
+        if give_up - _clock.now() >= ATTEMPT_TIMEOUT:
+            return []
+        return [one for one in self.session.ending.copy() if one.subject == self.subject]
 
     async def _refuse_deadlock(self) -> None:
         names = set(self._lock.names)
         outer_owners = {
-            outer._owner
+            outer._identity["owner_id"]
             for outer in self._outer
             if isinstance(outer, _LockAcquisition)
             and not outer.stopped.reason
@@ -345,7 +419,7 @@ class _LockAcquisition(Acquisition):
         for name in self._lock.names:
             with contextlib.suppress(Unavailable, OutcomeUnknown):
                 info = lock_info(name, await self.cluster.call(*inspect_request(name)))
-                if info.waits_for(self._owner, outer_owners):
+                if info.waits_for(self._identity["owner_id"], outer_owners):
                     raise Deadlock(
                         f"acquiring lock {name} would deadlock: this thread or task already holds it,"
                         " and locks are not reentrant",
@@ -379,12 +453,43 @@ class _LockAcquisition(Acquisition):
         locks = [await self.cluster.call(*inspect_request(name)) for name in self._lock.names]
         return max(int(lock.get("policy", {}).get("delay_s", 0)) for lock in locks)
 
+    async def release_at_once(self, caller: object, blocks: bool) -> bool:
+        if caller is not self.acquirer or self.scopes.ready(blocks) is not self.scope or not self.remaining:
+            return False
+        if self._unanswered or self._tasks or self.threads or len(self.grants) > 1:
+            return False
+
+        # Callbacks are left to the loop, as they may need mutexes, and an exception would lose them.
+        try:
+            self.is_released = True
+            if self.loss.mark(RELEASED):
+                schedule(self.cluster.loop, self.loss.set, RELEASED)
+            self.stopped.mark("stopped")
+            self.session.ending.add(self)
+
+            self._first = FirstAttempt(self.cluster, self.session.timeline, _RELEASE, False, blocks)
+            if not self._on_release(await self._first.send(self._release_request(), "RELEASED", []) or {}):
+                return False
+
+            self._left_nothing = True
+            self.session.remove(self)
+            if self.ended.mark("ended") or self.stopped.mark("stopped"):
+                schedule(self.cluster.loop, self.discard)
+            return True
+        except BaseException:
+            self.end_soon()
+            raise
+
     async def _release(self) -> bool:
         if len(self.grants) > 1:
             return False
-        grant = {"name": self._lock.names[0], "token": self.token, "acquisition_id": self.id}
-        response = await self.call("/v1/locks/release", {**self._identity, **grant})
+        return self._on_release(await self.call(_RELEASE, self._release_request(), self._first))
+
+    def _release_request(self) -> Message:
+        return {**self._identity, "name": self._lock.names[0], "token": self.token}
+
+    def _on_release(self, response: Message) -> bool:
         is_released = response.get("outcome") == "RELEASED"
         if is_released:
-            self.session.spare_owners.append(self._owner)
+            self.spare_owner = self._identity["owner_id"]
         return is_released
