@@ -31,8 +31,7 @@ type acquisition struct {
 	// owner is the owner ID of a lock.
 	owner string
 	// life ends with a LostError, at the latest with the session's.
-	life     context.Context
-	endLife  context.CancelCauseFunc
+	life     *lazyContext
 	attempts trace
 	signals  stopSignals
 
@@ -77,8 +76,7 @@ type acquisition struct {
 
 // begin starts an acquisition, which the caller must end. The session's lock must be held.
 func (s *Session) begin(claims []claim) *acquisition {
-	a := &acquisition{session: s, claims: claims, limit: never, tried: make(chan struct{})}
-	a.life, a.endLife = context.WithCancelCause(s.life)
+	a := &acquisition{session: s, claims: claims, life: &lazyContext{parent: s.life}, limit: never, tried: make(chan struct{})}
 	s.track(a)
 	return a
 }
@@ -143,7 +141,7 @@ func (a *acquisition) accept(token int64) error {
 func (a *acquisition) lose(reason string) {
 	if a.life.Err() == nil {
 		a.session.client.log(slog.LevelWarn, "grant lost", "name", a.name(), "reason", reason)
-		a.endLife(&LostError{reason})
+		a.life.cancel(&LostError{reason})
 		a.signals.update()
 	}
 }
@@ -205,9 +203,9 @@ func (a *acquisition) startEnding() (isFirst, release bool) {
 	}
 	release = s.remaining() > 0 && a.life.Err() == nil && a.release != nil
 	if a.isCandidacy() {
-		a.endLife(errResigned)
+		a.life.cancel(errResigned)
 	} else {
-		a.endLife(errReleased)
+		a.life.cancel(errReleased)
 	}
 	a.signals.update()
 	for _, claim := range a.claims {

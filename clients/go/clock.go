@@ -42,9 +42,8 @@ func sinceStart() moment {
 	combinedLock.Lock()
 	defer combinedLock.Unlock()
 
-	// Round(0) drops the monotonic reading, so that Sub compares wall clock times.
-	current := time.Now()
-	return moment(combined.advance(current.Sub(start), current.Round(0).Sub(start)) + skip.Total())
+	current := sample()
+	return moment(combined.advance(current.monotonic, current.wall) + skip.Total())
 }
 
 // uptime reads the clock of Go's timers. It needs no system call, but may stop during suspend, so no

@@ -36,3 +36,60 @@ func TestEightRenewalsFitBeforeTheDeadlineUnlessTheLinkIsSlow(t *testing.T) {
 		}
 	}
 }
+
+func TestAnchoredClockSavesReadingsButMissesNoSuspend(t *testing.T) {
+	const step = time.Millisecond
+	var clock anchoredClock
+	var fast fastClocks
+	var boot moment
+	pass := func(running, suspended, wallSet time.Duration) {
+		fast.monotonic += running
+		fast.wall += running + suspended + wallSet
+		boot = boot.after(running + suspended)
+	}
+
+	for _, test := range []struct {
+		name                        string
+		running, suspended, wallSet time.Duration
+		// interruption delays a reading of the slow clock.
+		interruption time.Duration
+		reads        bool
+	}{
+		{name: "first", reads: true},
+		{name: "running", running: step},
+		{name: "suspended", running: step, suspended: time.Minute, reads: true},
+		{name: "running after that", running: step},
+		{name: "briefly suspended", running: step, suspended: step, reads: true},
+		{name: "wall clock set back", running: step, wallSet: -time.Hour, reads: true},
+		{name: "suspend hidden by the wall clock", running: anchorAgeMax + step, suspended: time.Hour, wallSet: -time.Hour, reads: true},
+		{name: "interrupted reading", running: time.Second, interruption: step, reads: true},
+		{name: "running after that", running: step, reads: true},
+	} {
+		pass(test.running, test.suspended, test.wallSet)
+		reads := false
+		got, _ := clock.read(func() fastClocks { return fast }, func() (moment, bool) {
+			reads = true
+			pass(test.interruption, 0, 0)
+			return boot, true
+		})
+
+		if got != boot || reads != test.reads {
+			t.Errorf("%s: got %v with a reading %v, want %v and %v", test.name, got, reads, boot, test.reads)
+		}
+	}
+}
+
+func TestAnchoredClockNeverRunsBackwards(t *testing.T) {
+	var clock anchoredClock
+	read := func(fast, slow time.Duration) moment {
+		at, _ := clock.read(func() fastClocks { return fastClocks{fast, fast} }, func() (moment, bool) { return moment(slow), true })
+		return at
+	}
+
+	// The first anchor is ahead by the tolerance, and the second one is exact.
+	read(0, anchorTolerance)
+	derived := read(anchorAgeMax, 0)
+	if fresh := read(anchorAgeMax+1, anchorAgeMax+1); fresh < derived {
+		t.Errorf("got %v after %v", fresh, derived)
+	}
+}

@@ -210,11 +210,18 @@ type callStream struct {
 type pendingCall struct {
 	id       uint64
 	size     int
-	response chan *wire.MultiplexedResponse
+	response atomic.Pointer[wire.MultiplexedResponse]
+	// waker signals that the response may have arrived.
+	waker chan struct{}
+}
+
+func (p *pendingCall) deliver(response *wire.MultiplexedResponse) {
+	p.response.Store(response)
+	offer(p.waker, struct{}{})
 }
 
 // spareCalls has pending calls whose response has been taken.
-var spareCalls = sync.Pool{New: func() any { return &pendingCall{response: make(chan *wire.MultiplexedResponse, 1)} }}
+var spareCalls = sync.Pool{New: func() any { return &pendingCall{waker: make(chan struct{}, 1)} }}
 
 // spareResponses has decoded responses that no interceptor can have kept.
 var spareResponses = sync.Pool{New: func() any { return new(wire.MultiplexedResponse) }}
@@ -337,20 +344,23 @@ func isPrintable(text string) bool {
 func (s *callStream) await(ctx context.Context, pending *pendingCall, out proto.Message) error {
 	defer s.leave()
 
-	select {
-	case response := <-pending.response:
-		spareCalls.Put(pending)
-		if s.isDirect {
-			defer spareResponses.Put(response)
-		}
-		return decodeResult(response, out)
-	case <-ctx.Done():
+	response := pending.response.Swap(nil)
+	for ; response == nil && ctx.Err() == nil; response = pending.response.Swap(nil) {
+		awaitWaker(ctx, pending.waker)
+	}
+	if response == nil {
 		s.lock.Lock()
 		defer s.lock.Unlock()
 		// If the queue is full, the call runs to its end, as after a cancellation that comes too late.
 		s.submit(&wire.MultiplexedRequest{Id: pending.id, Method: wire.MultiplexedRequest_CANCEL})
 		return status.FromContextError(ctx.Err()).Err()
 	}
+
+	spareCalls.Put(pending)
+	if s.isDirect {
+		defer spareResponses.Put(response)
+	}
+	return decodeResult(response, out)
 }
 
 // leave closes a retired stream after its last caller.
@@ -414,7 +424,7 @@ func (s *callStream) receive() bool {
 		s.lock.Unlock()
 
 		if pending != nil {
-			pending.response <- response
+			pending.deliver(response)
 		}
 	}
 }
@@ -432,7 +442,7 @@ func (s *callStream) fail(cause error) bool {
 		hints[retryKey] = retryHere
 	}
 	for _, pending := range s.unanswered {
-		pending.response <- &wire.MultiplexedResponse{Code: int32(codes.Unavailable), Error: text, Metadata: hints}
+		pending.deliver(&wire.MultiplexedResponse{Code: int32(codes.Unavailable), Error: text, Metadata: hints})
 	}
 	clear(s.unanswered)
 

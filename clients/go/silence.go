@@ -162,7 +162,7 @@ func (f *flight) divert(first *watched) {
 	if f.call.once {
 		// The request has not been sent. gRPC's error then says so, which allows another attempt.
 		if f.connection.GetState() == connectivity.Connecting {
-			first.cancel(errMoved)
+			first.ctx.cancel(errMoved)
 		}
 		return
 	}
@@ -178,7 +178,7 @@ func (f *flight) divert(first *watched) {
 	repeated.out, repeated.trace = second.out, &second.trace
 	go func() {
 		second.result <- f.client.do(ctx, repeated)
-		first.cancel(errMoved)
+		first.ctx.cancel(errMoved)
 	}()
 }
 

@@ -17,8 +17,7 @@ var errClosing = &LostError{clientClosed}
 
 // stopSignal is a context that also ends when a grant is lost or its holder is asked to stop.
 type stopSignal struct {
-	context.Context
-	cancel      context.CancelCauseFunc
+	lazyContext
 	acquisition *acquisition
 	subscribe   sync.Once
 }
@@ -32,8 +31,7 @@ type stopSignals struct {
 }
 
 func (a *acquisition) newStopSignal(parent context.Context) *stopSignal {
-	ctx, cancel := context.WithCancelCause(parent)
-	return &stopSignal{Context: ctx, cancel: cancel, acquisition: a}
+	return &stopSignal{lazyContext: lazyContext{parent: parent}, acquisition: a}
 }
 
 // undisturbed returns the period after which the client asks the holder to stop. A term gets no grace
@@ -49,7 +47,7 @@ func (a *acquisition) undisturbed() context.Context {
 func (a *acquisition) stopCause() error {
 	switch handover := a.signals.handover.Load(); {
 	case a.life.Err() != nil:
-		return context.Cause(a.life)
+		return a.life.cause()
 	case a.undisturbed().Err() != nil:
 		return errClosing
 	case handover != nil:
@@ -90,19 +88,19 @@ func (s *stopSignal) Done() <-chan struct{} {
 	s.subscribe.Do(func() {
 		stopLoss := context.AfterFunc(s.acquisition.life, s.update)
 		stopClosing := context.AfterFunc(s.acquisition.undisturbed(), s.update)
-		context.AfterFunc(s.Context, func() {
+		context.AfterFunc(&s.lazyContext, func() {
 			stopLoss()
 			stopClosing()
 		})
 	})
 
 	s.update()
-	return s.Context.Done()
+	return s.lazyContext.Done()
 }
 
 func (s *stopSignal) Err() error {
 	s.update()
-	return s.Context.Err()
+	return s.lazyContext.Err()
 }
 
 // update ends the signal if there is a cause.

@@ -76,7 +76,7 @@ func (w *watchdog) now() time.Duration {
 // watched is a context under a watchdog.
 type watched struct {
 	interrupts
-	cancel context.CancelCauseFunc
+	ctx lazyContext
 	// since is the watchdog's time at the start.
 	since time.Duration
 	// due is the watchdog's time at which the context ends with the cause late.
@@ -90,8 +90,7 @@ type watched struct {
 //
 // The limit is no deadline: gRPC would pass that on, and the server's timer would race with this one.
 func (w *watchdog) watch(ctx context.Context, events interrupts, limit time.Duration, late error) (context.Context, *watched) {
-	ctx, cancel := context.WithCancelCause(ctx)
-	entry := &watched{interrupts: events, cancel: cancel, late: late}
+	entry := &watched{interrupts: events, ctx: lazyContext{parent: ctx}, late: late}
 
 	w.lock.Lock()
 	current := w.now()
@@ -106,14 +105,14 @@ func (w *watchdog) watch(ctx context.Context, events interrupts, limit time.Dura
 
 	// The review for an earlier interrupt may be over.
 	if cause := events.cause(ctx); cause != nil {
-		cancel(cause)
+		entry.ctx.cancel(cause)
 	}
-	return ctx, entry
+	return &entry.ctx, entry
 }
 
 // release cancels a context and forgets it.
 func (w *watchdog) release(entry *watched) {
-	entry.cancel(nil)
+	entry.ctx.cancel(nil)
 	w.lock.Lock()
 	defer w.lock.Unlock()
 
@@ -156,9 +155,9 @@ func (w *watchdog) review() {
 	for _, entry := range w.watched {
 		switch cause := entry.cause(context.Background()); {
 		case cause != nil:
-			entry.cancel(cause)
+			entry.ctx.cancel(cause)
 		case entry.due <= current:
-			entry.cancel(entry.late)
+			entry.ctx.cancel(entry.late)
 		case entry.due < forever:
 			next = min(next, entry.due, current+reviewInterval)
 			if entry.flight != nil {
