@@ -51,6 +51,7 @@ use tokio::sync::watch::Receiver;
 use crate::budget::Budget;
 use crate::checks::CheckResults;
 use crate::config::Config;
+use crate::methods::Rpc;
 use crate::metrics::Grpc;
 use crate::node::Node;
 use crate::problems::Problems;
@@ -70,6 +71,8 @@ use pipeline::preconditions::Preconditions;
 pub use reason::not_serving as not_serving_status;
 pub use reply::reserved_body;
 use store::ClientStore;
+pub use tenure::frequent::FrequentCall;
+use tenure::frequent::FrequentCalls;
 use tenure::{
     elections, history, jobs, keys, locks, members, multiplexer, problems, registry, revisions, sessions,
 };
@@ -94,6 +97,7 @@ pub struct Parts {
 pub struct Api {
     pipeline: Arc<Pipeline>,
     services: Services,
+    frequent: Arc<FrequentCalls>,
     pub store: ClientStore,
 }
 
@@ -118,7 +122,24 @@ impl Api {
         });
 
         let store = ClientStore::new(node, parts.budget.clone());
-        Arc::new(Api { services: services(config, node, &pipeline, &store, parts), pipeline, store })
+        let headers = pipeline.preconditions.headers.clone();
+        let stopping = parts.stopping.clone();
+        let frequent = Arc::new(FrequentCalls {
+            pipeline: pipeline.clone(),
+            locks: locks::LocksService { headers: headers.clone(), store: store.clone() },
+            sessions: sessions::SessionService { headers, store: store.clone(), stopping },
+        });
+        Arc::new(Api {
+            services: services(config, node, &frequent, &store, parts),
+            pipeline,
+            frequent,
+            store,
+        })
+    }
+
+    /// Returns the call of `rpc` that skips gRPC's framing, if there is one.
+    pub fn frequent_call(&self, rpc: Rpc) -> Option<FrequentCall> {
+        self.frequent.find(rpc)
     }
 
     /// Returns the size of the largest message that is read.
@@ -130,11 +151,12 @@ impl Api {
 fn services(
     config: &Config,
     node: &Node,
-    pipeline: &Arc<Pipeline>,
+    frequent: &Arc<FrequentCalls>,
     store: &ClientStore,
     parts: Parts,
 ) -> Services {
     let Parts { credentials, checks, problems, stopping, .. } = parts;
+    let FrequentCalls { pipeline, locks, sessions } = &**frequent;
     let headers = || pipeline.preconditions.headers.clone();
     let store = || store.clone();
     let stopping = || stopping.clone();
@@ -144,14 +166,7 @@ fn services(
     let has_legacy_auth = config.auth.is_legacy;
     let leases =
         lease::LeaseService { headers: headers(), store: store(), has_legacy_auth, stopping: stopping() };
-    let sessions = sessions::SessionService { headers: headers(), store: store(), stopping: stopping() };
-    let locks = locks::LocksService { headers: headers(), store: store() };
-    let multiplexer = multiplexer::MultiplexerService {
-        pipeline: pipeline.clone(),
-        locks: locks.clone(),
-        sessions: sessions.clone(),
-        stopping: stopping(),
-    };
+    let multiplexer = multiplexer::MultiplexerService { calls: frequent.clone(), stopping: stopping() };
     let registry = registry::RegistryService {
         headers: headers(),
         store: store(),
@@ -184,8 +199,8 @@ fn services(
         entry!(KvServer, kv),
         entry!(WatchServer, watch::WatchService::new(headers(), node, pipeline.metrics.clone())),
         entry!(LeaseServer, leases),
-        entry!(LocksServer, locks),
-        entry!(SessionsServer, sessions),
+        entry!(LocksServer, locks.clone()),
+        entry!(SessionsServer, sessions.clone()),
         entry!(MultiplexerServer, multiplexer),
         entry!(ElectionsServer, elections::ElectionsService::new(headers(), store(), problems.clone())),
         entry!(RegistryServer, registry),

@@ -165,7 +165,8 @@ async fn dispatch(shared: &Arc<Shared>, request: Request<Body>) -> Response<Body
         if request.method() == Method::GET && websocket::is_upgrade(request.headers()) {
             websocket::accept(shared, request)
         } else if request.method() == Method::POST {
-            call::call(route, |request| shared.api.clone().serve(request), request, shared.body_bytes_max)
+            let serve = |request| shared.api.clone().serve(request);
+            call::call(route, shared.api.frequent_call(route.rpc), serve, request, shared.body_bytes_max)
                 .await
         } else {
             text_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n")

@@ -69,6 +69,7 @@ pub use held::HeldHandshake;
 pub use intake::HEADER_BYTES;
 pub use limits::HttpLimits;
 use requests::RequestExecutor;
+pub use requests::{beside_request, quiet_set};
 pub use services::{ServiceEntry, Services};
 pub use socket::{ClientListener, ClientSocket, ClientStream, ReleasedSocket};
 pub use staged::Staged;
@@ -169,12 +170,6 @@ pub async fn run_client(
     mut connection: Pin<Box<impl Future>>,
 ) {
     Client::serve(address, request_budget, in_time_slices(Remote::Client, connection.as_mut())).await;
-}
-
-/// Returns `work` as a second task of the current client, which yields like its connection.
-pub fn beside_client(work: impl Future) -> impl Future<Output = ()> {
-    Client::current()
-        .scope(async { in_time_slices(Remote::Client, pin!(tokio::task::unconstrained(work))).await })
 }
 
 /// Serves HTTP on one connection, with all its requests in the current task. Shuts the connection

@@ -1,5 +1,5 @@
 //! The pipeline's form of a call whose request is in memory, and whose entrance brings the handler:
-//! a multiplexed call, a request of the v2 API, or the read of a single key.
+//! a frequent call, a request of the v2 API, or the read of a single key.
 
 use std::sync::Arc;
 

@@ -1,6 +1,7 @@
 //! The services of the package `tenure.v1`.
 
 pub mod elections;
+pub mod frequent;
 pub mod history;
 pub mod jobs;
 pub mod keys;

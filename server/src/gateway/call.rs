@@ -1,5 +1,5 @@
 //! Executes one call: converts an HTTP request to the gRPC request that it maps to, and the
-//! response back.
+//! response back. The frequent calls of locks reach their handlers without gRPC's framing.
 
 use std::sync::Arc;
 
@@ -21,8 +21,8 @@ use super::routes::Route;
 use super::split::{Malformed, Splitter};
 use super::text::Text;
 use super::{errors, typed_response, unknown, with_hints};
-use crate::api::{Api, GUARD_HEADERS, Head};
-use crate::budget::{Charge, Exhausted};
+use crate::api::{Api, FrequentCall, GUARD_HEADERS, Head};
+use crate::budget::{Charge, Exhausted, FREE_BYTES};
 use crate::methods::{self, Rpc};
 use crate::retry::{self, ErrorKind};
 use crate::runtime::{bulk, simulation};
@@ -46,8 +46,11 @@ const INLINE_BYTES_MAX: usize = 16 << 10;
 /// Executes a JSON request as a call of the route's RPC, and returns the response as JSON. Unknown
 /// fields fail a strict request. In other unary requests they are ignored, and listed in a response
 /// header.
+///
+/// A small request goes to `frequent` if that is given, and any other to `serve`.
 pub async fn call<F: Future<Output = Response<Body>>>(
     route: &Route,
+    frequent: Option<FrequentCall>,
     serve: impl FnOnce(Request<Body>) -> F,
     request: Request<Body>,
     body_bytes_max: usize,
@@ -68,12 +71,20 @@ pub async fn call<F: Future<Output = Response<Body>>>(
     if strict && !unknown.is_empty() {
         return unary_error(&invalid(unknown::describe(&unknown)));
     }
-    let body = match charged_frame(bytes, charge) {
-        Ok(frame) => Body::new(Full::from(frame)),
-        Err(exhausted) => return unary_error(&exhausted.into()),
-    };
 
-    let mut response = convert(route, serve(grpc_request(route.rpc, &head, body)).await).await;
+    let mut response = match frequent.filter(|_| bytes.len() <= FREE_BYTES) {
+        Some(call) => match call.run(Arc::new(local_head(&head)), bytes.into()).await {
+            Ok(message) => to_json_response(route, Body::new(Full::from(frame(&message)))).await,
+            Err(status) => unary_error(&status),
+        },
+        None => match charged_frame(bytes, charge) {
+            Ok(frame) => {
+                let request = grpc_request(route.rpc, &head, Body::new(Full::from(frame)));
+                convert(route, serve(request).await).await
+            }
+            Err(exhausted) => return unary_error(&exhausted.into()),
+        },
+    };
     if let Some(names) = unknown::header_value(&unknown) {
         response.headers_mut().insert(unknown::UNKNOWN_FIELDS, names);
     }

@@ -161,7 +161,8 @@ impl Starting {
         if let Some(routes) = self.routes.as_ref().filter(|_| is_post)
             && let Some(route) = routes.get().await.find(uri.path())
         {
-            return call::call(route, |request| self.clone().call(request), request, REQUEST_BYTES_MAX).await;
+            return call::call(route, None, |request| self.clone().call(request), request, REQUEST_BYTES_MAX)
+                .await;
         }
         self.page(&uri)
     }

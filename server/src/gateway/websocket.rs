@@ -133,9 +133,14 @@ async fn serve_socket(shared: Arc<Shared>, head: Parts, upgrade: OnUpgrade) {
             Some((Ok::<_, Status>(http_body::Frame::data(chunk)), receiver))
         });
         let request = Request::from_parts(head, Body::new(StreamBody::new(Box::pin(frames))));
-        let response =
-            call::call(route, |request| shared.api.clone().serve(request), request, shared.body_bytes_max)
-                .await;
+        let response = call::call(
+            route,
+            None,
+            |request| shared.api.clone().serve(request),
+            request,
+            shared.body_bytes_max,
+        )
+        .await;
         let body = match response.extensions().get::<Status>() {
             Some(status) => Body::new(errors::socket_message(status)),
             None => response.into_body(),

@@ -11,7 +11,7 @@
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
 use futures::StreamExt;
@@ -38,23 +38,52 @@ impl Future for Request {
     }
 }
 
-/// The waker of a connection. A request wakes it with each response, just before the task polls the
-/// connection anyway. Passing that on would schedule the task a second time.
-#[derive(Default)]
-struct ConnectionWaker {
-    task: AtomicWaker,
-    is_poll_due: AtomicBool,
+/// The bits of [`WakeUps::state`]: the two parts of the task that can be due, and a poll in progress.
+const REQUESTS: u8 = 1;
+const CONNECTION: u8 = 2;
+const POLLING: u8 = 4;
+/// Number of times that the two parts take turns before the task lets others run.
+const ROUNDS_MAX: usize = 4;
+
+tokio::task_local! {
+    static CURRENT: RequestExecutor;
 }
 
-impl Wake for ConnectionWaker {
+/// Records which parts of a connection's task are due. The connection and its requests wake each
+/// other with every message. The poll in progress serves such a wake-up, without scheduling the task.
+#[derive(Default)]
+struct WakeUps {
+    task: AtomicWaker,
+    state: AtomicU8,
+}
+
+impl WakeUps {
+    fn mark(&self, part: u8) {
+        if self.state.fetch_or(part, Ordering::AcqRel) == 0 {
+            self.task.wake();
+        }
+    }
+
+    /// Returns whether `part` is due, and resets that.
+    fn take(&self, part: u8) -> bool {
+        self.state.fetch_and(!part, Ordering::AcqRel) & part != 0
+    }
+
+    /// Ends the poll in progress, unless a part is due.
+    fn try_rest(&self) -> bool {
+        self.state.compare_exchange(POLLING, 0, Ordering::AcqRel, Ordering::Acquire).is_ok()
+    }
+}
+
+struct PartWaker(Arc<WakeUps>, u8);
+
+impl Wake for PartWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        if !self.is_poll_due.swap(true, Ordering::AcqRel) {
-            self.task.wake();
-        }
+        self.0.mark(self.1);
     }
 }
 
@@ -62,54 +91,79 @@ impl Wake for ConnectionWaker {
 #[derive(Clone, Default)]
 pub struct RequestExecutor {
     incoming: Arc<Mutex<Vec<Request>>>,
+    wake_ups: Arc<WakeUps>,
 }
 
 impl<F: Future<Output = ()> + Send + 'static> Executor<F> for RequestExecutor {
     fn execute(&self, request: F) {
         self.incoming.lock().push(Request(Box::pin(request)));
+        self.wake_ups.mark(REQUESTS);
     }
+}
+
+/// Runs `work` like a further request of the current connection, so that it proceeds while its
+/// client does not read. Outside a connection's task, `work` is dropped.
+pub fn beside_request(work: impl Future<Output = ()> + Send + 'static) {
+    let _ = CURRENT.try_with(|executor| executor.execute(work));
+}
+
+/// Returns a set with one future that never completes. `FuturesUnordered` wakes its task again
+/// whenever it has polled all its futures, which would double the polls of a set with few.
+pub fn quiet_set<F>(pending: F) -> FuturesUnordered<F> {
+    FuturesUnordered::from_iter([pending])
 }
 
 impl RequestExecutor {
     /// Polls `connection` and the requests that it spawns on this executor, until the connection
     /// has closed and all requests have completed.
     pub async fn drive(self, connection: impl Future) {
+        let RequestExecutor { incoming, wake_ups } = self.clone();
         let mut connection = pin!(connection);
-        let mut running = FuturesUnordered::new();
+        let mut running = quiet_set(Request(Box::pin(std::future::pending())));
 
         // Disable tokio's cooperative budget, which all requests in this task would have to share.
         // The time limit of `time_slices::is_over` ensures fairness instead.
         let mut requests = pin!(unconstrained(poll_fn(|context| {
-            running.extend(std::mem::take(&mut *self.incoming.lock()));
+            running.extend(incoming.lock().drain(..));
             while let Poll::Ready(Some(())) = running.poll_next_unpin(context) {
                 if time_slices::is_over() {
                     context.waker().wake_by_ref();
                     break;
                 }
             }
-            if running.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+            if running.len() == 1 { Poll::Ready(()) } else { Poll::Pending }
         })));
 
-        let wake_ups = Arc::new(ConnectionWaker::default());
-        let waker = Waker::from(wake_ups.clone());
+        let [requests_waker, connection_waker] =
+            [REQUESTS, CONNECTION].map(|part| Waker::from(Arc::new(PartWaker(wake_ups.clone(), part))));
+        wake_ups.mark(REQUESTS | CONNECTION);
         let mut is_open = true;
-        poll_fn(|context| {
-            // Poll the requests first, so that the connection sends all responses at once.
-            wake_ups.is_poll_due.swap(true, Ordering::AcqRel);
-            let mut requests_done = requests.as_mut().poll(context);
-            if is_open {
-                wake_ups.task.register(context.waker());
-                // A swap, so that the poll sees the causes of the wake-ups that were not passed on.
-                wake_ups.is_poll_due.swap(false, Ordering::AcqRel);
-                is_open = connection.as_mut().poll(&mut Context::from_waker(&waker)).is_pending();
-                // The connection has read new requests. Nothing else would wake this task for them.
-                if !self.incoming.lock().is_empty() {
-                    requests_done = requests.as_mut().poll(context);
+        let mut is_idle = true;
+        let task = poll_fn(|context| {
+            wake_ups.task.register(context.waker());
+            wake_ups.state.fetch_or(POLLING, Ordering::AcqRel);
+
+            for _ in 0..ROUNDS_MAX {
+                // Poll the requests first, so that the connection sends all responses at once.
+                if wake_ups.take(REQUESTS) {
+                    is_idle = requests.as_mut().poll(&mut Context::from_waker(&requests_waker)).is_ready();
+                }
+                if wake_ups.take(CONNECTION) && is_open {
+                    is_open =
+                        connection.as_mut().poll(&mut Context::from_waker(&connection_waker)).is_pending();
+                }
+
+                if wake_ups.try_rest() {
+                    return if is_idle && !is_open { Poll::Ready(()) } else { Poll::Pending };
+                }
+                if time_slices::is_over() {
+                    break;
                 }
             }
-            if is_open { Poll::Pending } else { requests_done }
-        })
-        .await;
+            context.waker().wake_by_ref();
+            Poll::Pending
+        });
+        CURRENT.scope(self, task).await;
     }
 }
 
@@ -149,5 +203,38 @@ mod tests {
 
         socket.send(Ok(())).unwrap();
         assert_eq!(settle().await, [1], "a wake-up from outside the task is passed on");
+    }
+
+    #[tokio::test]
+    async fn message_of_a_stream_reaches_its_request_without_a_second_poll_of_the_connection() {
+        let (socket, mut unread) = mpsc::unbounded_channel();
+        let (stream, mut messages) = mpsc::unbounded_channel();
+        let (handled, mut results) = mpsc::unbounded_channel();
+        let requests = RequestExecutor::default();
+        requests.execute(async move {
+            beside_request(async move {
+                while let Some(polls) = messages.recv().await {
+                    handled.send(polls).unwrap();
+                }
+            });
+        });
+
+        // Passes on the number of its polls with each message.
+        let mut polls = 0;
+        tokio::spawn(requests.drive(poll_fn(move |context| {
+            polls += 1;
+            while let Poll::Ready(Some(())) = unread.poll_recv(context) {
+                stream.send(polls).unwrap();
+            }
+            Poll::<()>::Pending
+        })));
+
+        for expected in 1..=3 {
+            socket.send(()).unwrap();
+            assert_eq!(results.recv().await, Some(expected));
+            for _ in 0..10 {
+                yield_now().await;
+            }
+        }
     }
 }

@@ -8,26 +8,22 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use futures::future::{AbortHandle, Abortable, BoxFuture};
+use futures::future::{AbortHandle, Abortable, BoxFuture, abortable};
 use futures::stream::{self, BoxStream, FuturesUnordered};
 use futures::{FutureExt, StreamExt};
-use prost::Message;
 use tenure_grpc::tenure_v1::multiplexer_server::Multiplexer;
 use tenure_proto::tenure::v1::multiplexed_request::Method as MethodId;
 use tenure_proto::tenure::v1::{MultiplexedRequest, MultiplexedResponse};
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinSet;
 use tokio_util::sync::PollSender;
 use tonic::codegen::http::{HeaderName, HeaderValue};
 use tonic::{Code, Status, Streaming};
 
-use super::locks::LocksService;
-use super::sessions::SessionService;
+use super::frequent::{FrequentCalls, Outcome};
 use crate::api::local::Head;
-use crate::api::pipeline::{Admitted, Pipeline};
-use crate::api::{reason, status};
+use crate::api::reason;
 use crate::budget::Charge;
-use crate::methods::{Method, Rpc};
+use crate::methods::Rpc;
 use crate::retry::{self, ErrorKind};
 use crate::transport::{self, RequestOrigin};
 
@@ -39,46 +35,22 @@ const STREAM_METADATA_MAX: usize = 1_024;
 /// Number of responses that wait for the client before the stream starts no further call.
 const UNREAD_MAX: usize = 64;
 
-/// The encoded response of a call, or its error.
-type Outcome = Result<Bytes, Status>;
-type Handler = fn(Arc<MultiplexerService>, Admitted, Bytes) -> BoxFuture<'static, Outcome>;
-
 #[derive(Clone)]
 pub struct MultiplexerService {
-    pub pipeline: Arc<Pipeline>,
-    pub locks: LocksService,
-    pub sessions: SessionService,
+    pub calls: Arc<FrequentCalls>,
     /// Streams end when this becomes true, once their calls have finished.
     pub stopping: watch::Receiver<bool>,
 }
 
 /// Returns the method that `id` stands for, if there is one.
-fn find(id: MethodId) -> Option<(&'static Method, Handler)> {
-    // A macro, because each handler has its own types of request, response and future.
-    macro_rules! method {
-        ($rpc:ident, $service:ident.$handler:ident $(, $charge:ident)?) => {
-            Some((Method::of(Rpc::$rpc), |services, admitted, message| {
-                Box::pin(async move {
-                    let author = admitted.caller.author().map_err(status::denied)?;
-                    let response = services.$service.$handler(author, decode(message)? $(, admitted.$charge)?).await?;
-                    Ok(response.encode_to_vec().into())
-                })
-            }))
-        };
-    }
-
+fn rpc_of(id: MethodId) -> Option<Rpc> {
     match id {
-        MethodId::Acquire => method!(LocksAcquire, locks.acquire_as, charge),
-        MethodId::Release => method!(LocksRelease, locks.release_as),
-        MethodId::Beat => method!(SessionsBeat, sessions.beat_as),
-        MethodId::EndAcquisitions => method!(SessionsEndAcquisitions, sessions.end_acquisitions_as),
+        MethodId::Acquire => Some(Rpc::LocksAcquire),
+        MethodId::Release => Some(Rpc::LocksRelease),
+        MethodId::Beat => Some(Rpc::SessionsBeat),
+        MethodId::EndAcquisitions => Some(Rpc::SessionsEndAcquisitions),
         MethodId::Cancel | MethodId::Unspecified => None,
     }
-}
-
-/// Decodes a request. The error is the one that tonic returns for a unary call.
-fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> {
-    M::decode(message).map_err(|error| ErrorKind::Refused.status(Code::Internal, error.to_string()))
 }
 
 #[tonic::async_trait]
@@ -102,38 +74,46 @@ impl Multiplexer for MultiplexerService {
         let stopped = async move { drop(stopping.wait_for(|stop| *stop).await) };
         let (sender, mut receiver) = mpsc::channel(UNREAD_MAX);
         let mut calls = Calls {
-            service: Arc::new(self.clone()),
+            services: self.calls.clone(),
             stream_head: head.clone(),
             last_head: (BTreeMap::new(), head),
             input: Input::Open { requests: Box::new(requests), stopped: stopped.boxed() },
-            running: FuturesUnordered::new(),
+            running: transport::quiet_set(std::future::pending().boxed()),
             aborts: HashMap::new(),
             // A first response with the unused id 0 tells the client that the stream is ready.
             unsent: VecDeque::from([MultiplexedResponse::default()]),
             output: PollSender::new(sender.clone()),
         };
 
-        // The calls have a task, so that they end and free what they hold even if the client does not
-        // read. It is cancelled with the response stream.
-        let mut task = JoinSet::new();
-        task.spawn(transport::beside_client(async move {
-            let result = poll_fn(move |context| calls.poll(context)).await;
-            if let Err(status) = result {
+        // The calls run beside the response, so that they end and free what they hold even if the
+        // client does not read. They are cancelled with the response stream.
+        let (served, cancel) = abortable(async move {
+            if let Err(status) = poll_fn(move |context| calls.poll(context)).await {
                 // An error means that the client is gone.
                 let _ = sender.send(Err(status)).await;
             }
-        }));
+        });
+        transport::beside_request(served.map(drop));
+        let cancel_on_drop = CancelOnDrop(cancel);
         let responses = stream::poll_fn(move |context| {
-            let _task = &task;
+            let _cancel_on_drop = &cancel_on_drop;
             receiver.poll_recv(context)
         });
         Ok(tonic::Response::new(responses.boxed()))
     }
 }
 
+struct CancelOnDrop(AbortHandle);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
 /// The calls of one stream.
 struct Calls {
-    service: Arc<MultiplexerService>,
+    services: Arc<FrequentCalls>,
     /// The stream's metadata, which each call inherits.
     stream_head: Arc<Head>,
     /// The metadata of the latest call as it was sent, and merged with that of the stream.
@@ -166,7 +146,7 @@ impl Calls {
             } else {
                 ready!(self.poll_send(context));
                 match &mut self.input {
-                    Input::Closed(_) if !self.running.is_empty() => return Poll::Pending,
+                    Input::Closed(_) if !self.aborts.is_empty() => return Poll::Pending,
                     Input::Closed(error) => return Poll::Ready(error.take().map_or(Ok(()), Err)),
                     Input::Open { .. } => {}
                 }
@@ -184,7 +164,7 @@ impl Calls {
         }
     }
 
-    /// Passes all unsent responses on. If the client is gone, they are dropped with the task.
+    /// Passes all unsent responses on. If the client is gone, they are dropped with the calls.
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<()> {
         while !self.unsent.is_empty()
             && ready!(self.output.poll_reserve(context)).is_ok()
@@ -259,11 +239,11 @@ impl Calls {
         &mut self,
         request: MultiplexedRequest,
     ) -> Result<impl Future<Output = Outcome> + use<>, Status> {
-        let Some((method, handler)) = find(request.method()) else {
+        let Some(call) = rpc_of(request.method()).and_then(|rpc| self.services.find(rpc)) else {
             return Err(ErrorKind::Refused
                 .status(Code::Unimplemented, format!("unknown multiplexed method {}", request.method)));
         };
-        if self.running.len() >= CALLS_MAX {
+        if self.aborts.len() >= CALLS_MAX {
             let text = format!(
                 "the stream has reached its limit of {CALLS_MAX} calls in progress; use another stream"
             );
@@ -271,19 +251,11 @@ impl Calls {
         }
 
         if request.metadata != self.last_head.0 {
-            let head = self.merge_metadata(&request.metadata, Charge::new(Some(method)))?;
+            let head = self.merge_metadata(&request.metadata, Charge::new(Some(call.method)))?;
             self.last_head = (request.metadata, Arc::new(head));
         }
 
-        let service = self.service.clone();
-        let head = self.last_head.1.clone();
-        Ok(async move {
-            let pipeline = service.pipeline.clone();
-            let handle = move |admitted, message| handler(service, admitted, message);
-            let response = pipeline.run_local(method, head, request.message, handle).await?;
-            pipeline.limits.check_response(method, response.len())?;
-            Ok(response)
-        })
+        Ok(call.run(self.last_head.1.clone(), request.message))
     }
 
     /// Returns the head of a call with metadata of its own.
