@@ -118,7 +118,7 @@ fn parse_one(part: &str) -> Result<Compare, Malformed> {
 }
 
 fn is_unreserved(byte: u8) -> bool {
-    byte.is_ascii_alphanumeric() || b"-._~/".contains(&byte)
+    byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'~' | b'/')
 }
 
 /// Builds the error. `part` comes from a client, so it is shortened and escaped.

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use smallvec::SmallVec;
 use tenure_proto::range::prefix_end;
 
 /// The prefix of all keys of the recipes. Clients may read and watch below it, but not write.
@@ -25,7 +26,7 @@ impl Root {
     pub fn key(&self, segments: &[&str]) -> Vec<u8> {
         // A vector without spare capacity becomes `Bytes` without another allocation.
         let length: usize = segments.iter().map(|segment| segment.len()).sum();
-        let escapes: usize = segments.iter().map(|segment| count_escapes(segment)).sum();
+        let mut escapes: usize = segments.iter().map(|segment| count_escapes(segment)).sum();
         let separators = segments.len().saturating_sub(1);
         let mut key = Vec::with_capacity(self.0.len() + length + 2 * escapes + separators);
         key.extend_from_slice(&self.0);
@@ -34,7 +35,13 @@ impl Root {
             if index > 0 {
                 key.push(b'/');
             }
-            escape(segment, &mut key);
+            if escapes == 0 {
+                key.extend_from_slice(segment.as_bytes());
+            } else {
+                let start = key.len();
+                escape(segment, &mut key);
+                escapes -= (key.len() - start - segment.len()) / 2;
+            }
         }
         key
     }
@@ -60,8 +67,25 @@ impl Root {
 
     /// Splits a key below this root into unescaped segments; `None` for any other key.
     pub fn segments(&self, key: &[u8]) -> Option<Vec<String>> {
-        let rest = key.strip_prefix(&self.0[..])?;
-        rest.split(|byte| *byte == b'/').map(|segment| String::from_utf8(unescape(segment)?).ok()).collect()
+        self.parse(key, |segments| Some(segments.iter().map(|segment| (*segment).to_owned()).collect()))
+    }
+
+    /// Passes the [segments](Root::segments) of `key` to `read`. Only those with an escape are copied.
+    pub fn parse<T>(&self, key: &[u8], read: impl FnOnce(&[&str]) -> Option<T>) -> Option<T> {
+        let rest = str::from_utf8(key.strip_prefix(&self.0[..])?).ok()?;
+        let mut segments: SmallVec<Cow<'_, str>, 8> = SmallVec::new();
+        let mut start = 0;
+        for end in memchr::memchr_iter(b'/', rest.as_bytes()).chain([rest.len()]) {
+            let segment = &rest[start..end];
+            segments.push(match memchr::memchr(b'%', segment.as_bytes()) {
+                Some(_) => String::from_utf8(unescape(segment.as_bytes())?).ok()?.into(),
+                None => segment.into(),
+            });
+            start = end + 1;
+        }
+
+        let segments: SmallVec<&str, 8> = segments.iter().map(AsRef::as_ref).collect();
+        read(&segments)
     }
 }
 

@@ -37,9 +37,11 @@ pub enum InternalKey {
 impl InternalKey {
     /// Returns `None` for other keys, and for those whose recipe is their only reader.
     pub fn parse(key: &[u8]) -> Option<InternalKey> {
-        let segments = ROOT.segments(key)?;
-        let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
-        Some(match segments[..] {
+        ROOT.parse(key, InternalKey::from_segments)
+    }
+
+    fn from_segments(segments: &[&str]) -> Option<InternalKey> {
+        Some(match *segments {
             ["session", _] => InternalKey::Session,
             ["opened", _] => InternalKey::Opened,
             ["ended", _] => InternalKey::Ended,

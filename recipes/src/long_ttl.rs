@@ -85,9 +85,11 @@ impl Note {
     }
 
     pub fn parse(key: &[u8]) -> Option<Note> {
-        let segments = ROOT.segments(key)?;
-        let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
-        let (subject, ttl_s) = match segments[..] {
+        ROOT.parse(key, Note::from_segments)
+    }
+
+    fn from_segments(segments: &[&str]) -> Option<Note> {
+        let (subject, ttl_s) = match *segments {
             [KIND, "lock", name, ttl_s] => (Subject::Lock(name.to_owned()), ttl_s),
             [KIND, "election", name, ttl_s] => (Subject::Election(name.to_owned()), ttl_s),
             [KIND, "others", ttl_s] => (Subject::Others, ttl_s),

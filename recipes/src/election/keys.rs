@@ -184,10 +184,10 @@ impl Keys {
 
     /// Parses a key. Returns `None` for other elections' keys and for keys without a role.
     pub(super) fn parse_role(&self, key: &[u8]) -> Option<KeyRole> {
-        let segments = ROOT.segments(key)?;
-        let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
-        let ["election", name, rest @ ..] = &segments[..] else { return None };
-        KeyRole::parse(rest).filter(|_| *name == self.name)
+        ROOT.parse(key, |segments| {
+            let ["election", name, rest @ ..] = segments else { return None };
+            KeyRole::parse(rest).filter(|_| *name == self.name)
+        })
     }
 
     fn key(&self, rest: &[&str]) -> Vec<u8> {

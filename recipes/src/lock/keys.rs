@@ -157,10 +157,10 @@ impl<'a> Keys<'a> {
 /// Parses a key into the lock's name and the key's role; `None` if it is not a lock key, and for
 /// [`Keys::joins`], which describes no state of the lock.
 pub fn part(key: &[u8]) -> Option<(String, Part)> {
-    let segments = ROOT.segments(key)?;
-    let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
-    let [KIND, name, ref role @ ..] = segments[..] else { return None };
-    Some((name.to_owned(), Part::parse(role)?))
+    ROOT.parse(key, |segments| {
+        let [KIND, name, ref role @ ..] = *segments else { return None };
+        Some((name.to_owned(), Part::parse(role)?))
+    })
 }
 
 impl Part {

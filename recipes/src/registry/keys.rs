@@ -200,10 +200,10 @@ pub fn parse_policy_key(key: &[u8]) -> Option<String> {
 
 /// Parses a key; `None` if it is not one of the registry's.
 pub fn parse(key: &[u8]) -> Option<ParsedKey> {
-    let segments = ROOT.segments(key)?;
-    let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
-    let [REGISTRY, service, ref role @ ..] = segments[..] else { return None };
-    ParsedKey::parse(service, role)
+    ROOT.parse(key, |segments| {
+        let [REGISTRY, service, ref role @ ..] = *segments else { return None };
+        ParsedKey::parse(service, role)
+    })
 }
 
 #[cfg(test)]

@@ -217,24 +217,28 @@ impl Reconciler {
 
     fn items_for_delivery(&self, delivery: &Delivery) -> WorkItems {
         let mut items = WorkItems::default();
-        let mut buffer = Vec::new();
+        let mut buffer = vec![Vec::new(); self.recipes.len()];
         for piece in delivery.pieces.iter() {
             self.add_items_for_revision(piece, &mut buffer, &mut items);
         }
         items
     }
 
-    /// Adds the items to reconcile after a revision. `recipe_events` is a buffer to reuse.
+    /// Adds the items to reconcile after a revision. `events_by_recipe` is a buffer to reuse.
     fn add_items_for_revision<'a>(
         &self,
         piece: &'a Piece,
-        recipe_events: &mut Vec<&'a Event>,
+        events_by_recipe: &mut [Vec<&'a Event>],
         items: &mut WorkItems,
     ) {
-        for recipe in self.recipes {
-            recipe_events.clear();
-            recipe_events
-                .extend(piece.events().filter(|event| kind(&event.key) == Some(recipe.kind.as_bytes())));
+        events_by_recipe.iter_mut().for_each(Vec::clear);
+        for event in piece.events() {
+            if let Some(index) = self.recipe_index(&event.key) {
+                events_by_recipe[index].push(event);
+            }
+        }
+
+        for (recipe, recipe_events) in self.recipes.iter().zip(events_by_recipe) {
             if recipe_events.is_empty() {
                 continue;
             }
@@ -253,9 +257,13 @@ impl Reconciler {
     }
 
     fn item_for_key(&self, key: &[u8]) -> Option<WorkItem> {
-        let kind = kind(key)?;
-        let recipe = self.recipes.iter().find(|recipe| recipe.kind.as_bytes() == kind)?;
+        let recipe = &self.recipes[self.recipe_index(key)?];
         Some((recipe.kind, (recipe.item_for_key)(key)?))
+    }
+
+    fn recipe_index(&self, key: &[u8]) -> Option<usize> {
+        let kind = kind(key)?;
+        self.recipes.iter().position(|recipe| recipe.kind.as_bytes() == kind)
     }
 
     /// Reconciles `item`, and returns it with `true` if it is done or `false` if it needs a retry.
@@ -339,7 +347,7 @@ fn prefixes_with_only_deletions<'a>(events: &[&'a Event]) -> BTreeSet<&'a [u8]> 
 
 /// Extracts the decoded `<name>` from a key of the form `/_tenure/<kind>/<name>/...`.
 pub fn parse_name(key: &[u8]) -> Option<String> {
-    ROOT.segments(key)?.into_iter().nth(1)
+    ROOT.parse(key, |segments| Some((*segments.get(1)?).to_owned()))
 }
 
 /// Extracts the raw `<kind>` from a key of the form `/_tenure/<kind>/...`.
@@ -350,7 +358,7 @@ fn kind(key: &[u8]) -> Option<&[u8]> {
 /// Returns the `/_tenure/<kind>/<name>/` prefix of a key.
 fn name_prefix(key: &[u8]) -> Option<&[u8]> {
     let suffix = key.strip_prefix(PREFIX)?;
-    let (end, _) = suffix.iter().enumerate().filter(|(_, byte)| **byte == b'/').nth(1)?;
+    let end = memchr::memchr_iter(b'/', suffix).nth(1)?;
     key.get(..PREFIX.len() + end + 1)
 }
 

@@ -14,6 +14,7 @@
 //! A queue and its delay end with its last call, so a key without contention never waits.
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -122,7 +123,8 @@ impl WriteQueues {
         // Declared before the guard, because dropping a queue locks the map.
         let known;
         let mut by_key = self.by_key.lock();
-        known = by_key.get(key).and_then(Weak::upgrade);
+        let entry = by_key.entry(key.clone()).or_default();
+        known = entry.upgrade();
         if let Some(queue) = known.as_ref().filter(|queue| !queue.semaphore.is_closed()) {
             return queue.clone();
         }
@@ -134,7 +136,7 @@ impl WriteQueues {
             pacing: Mutex::default(),
             ended: Notify::new(),
         });
-        by_key.insert(key.clone(), Arc::downgrade(&queue));
+        *entry = Arc::downgrade(&queue);
         queue
     }
 }
@@ -177,8 +179,10 @@ impl Drop for Queue {
     fn drop(&mut self) {
         let mut by_key = self.queues.by_key.lock();
         // The key may have a new queue already.
-        if by_key.get(&self.key).is_some_and(|queue| queue.strong_count() == 0) {
-            by_key.remove(&self.key);
+        if let Entry::Occupied(entry) = by_key.entry(std::mem::take(&mut self.key))
+            && entry.get().strong_count() == 0
+        {
+            entry.remove();
         }
     }
 }

@@ -295,7 +295,7 @@ impl Index {
         self.count_added(&newest, internal);
 
         // A key without a history gets a new entry.
-        let Some((shared, history)) = self.keys.get_mut(key) else {
+        let Some((slot, shared, history)) = self.keys.get_mut(key) else {
             if !tombstone {
                 newest.record = if is_reserved {
                     self.cache.insert_reserved(record)
@@ -322,7 +322,7 @@ impl Index {
         history.older.push_back(OlderChange::of(&previous));
         let shared = shared.clone();
         if previous.is_tombstone() != tombstone {
-            self.keys.toggle(&shared, record_id);
+            self.keys.toggle(slot, record_id);
         }
         self.count_superseded(&previous, internal);
         (shared, Some(previous))

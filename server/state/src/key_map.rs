@@ -47,9 +47,11 @@ impl<V> KeyMap<V> {
         Some((key, value))
     }
 
-    pub fn get_mut(&mut self, key: &[u8]) -> Option<(&Key, &mut V)> {
-        let (key, value) = self.entries.get_mut(self.slot(key)?)?;
-        Some((key, value))
+    /// Also returns the key's slot, for [`KeyMap::toggle`].
+    pub fn get_mut(&mut self, key: &[u8]) -> Option<(u32, &Key, &mut V)> {
+        let slot = self.slot(key)?;
+        let (key, value) = self.entries.get_mut(slot)?;
+        Some((slot, key, value))
     }
 
     /// Inserts a key, which must not be in the map yet. `change` has created or deleted it.
@@ -62,12 +64,9 @@ impl<V> KeyMap<V> {
         self.order.set(&key, slot, change);
     }
 
-    /// Records that `change` has deleted or recreated a key of the map.
-    pub fn toggle(&mut self, key: &Key, change: RecordId) {
-        debug_assert!(self.slot(key).is_some());
-        if let Some(slot) = self.slot(key) {
-            self.order.set(key, slot, change);
-        }
+    /// Records that `change` has deleted or recreated the key in `slot`.
+    pub fn toggle(&mut self, slot: u32, change: RecordId) {
+        self.order.set(&entry(&self.entries, slot).0, slot, change);
     }
 
     /// Removes a key that was deleted.
@@ -171,7 +170,7 @@ mod tests {
             if step % 3 == 2 {
                 map.remove(&key);
                 model.remove(&key);
-            } else if let Some((_, value)) = map.get_mut(&key) {
+            } else if let Some((_, _, value)) = map.get_mut(&key) {
                 *value = step;
                 model.insert(key, step);
             } else {
