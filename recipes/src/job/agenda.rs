@@ -232,15 +232,29 @@ impl Agenda {
         (self.stored.schedule, self.calendar) = (Some(schedule), calendar);
     }
 
-    /// Pauses the job, or resumes it if `pause` is `None`. A slot that is due belongs to the pause.
+    /// Pauses the job, or resumes it if `pause` is `None`. A slot that was due before the pause stays
+    /// due, unless the pause outlasts it.
     pub(super) fn set_pause(&mut self, pause: Option<JobPause>, unix_ms: i64) {
         match (self.stored.pause.is_some(), pause.is_some()) {
             (false, true) => drop(self.settle_missed(unix_ms)),
+            (true, false) if self.is_due_from_before_pause(unix_ms) => {}
             (true, false) => self.settle(unix_ms / 1_000, Cause::Paused, unix_ms),
             (true, true) if self.has_recovered_pause() => {}
             _ => return,
         }
         self.stored.pause = pause;
+    }
+
+    fn is_due_from_before_pause(&self, unix_ms: i64) -> bool {
+        let since_unix_ms = self.stored.pause.as_ref().map_or(0, |pause| pause.since_unix_ms);
+        let latest = self.latest_unsettled(unix_ms);
+        latest.is_some_and(|slot| slot <= since_unix_ms / 1_000 && self.is_in_time(slot, unix_ms))
+    }
+
+    /// Returns whether `slot` belongs to the pause that has ended last.
+    pub(super) fn was_paused_at(&self, slot: i64) -> bool {
+        let gap = self.stored.gap.filter(|gap| gap.cause() == Cause::Paused);
+        gap.is_some_and(|gap| (gap.first_slot..=gap.last_slot).contains(&slot))
     }
 
     /// Takes back a mark that a member with a wrong clock has set far ahead of both these clocks. The

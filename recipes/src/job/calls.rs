@@ -101,13 +101,15 @@ fn objection(name: &str, slot: &Slot, agenda: &Agenda) -> Option<String> {
         ));
     }
 
-    let is_unknown = slot.calendar.is_some() && !slot.is_named && slot.start <= agenda.stored.recovered;
-    is_unknown.then(|| {
-        format!(
-            "skipping slot {time} of {name}: it may have run before the cluster was recovered; if it has not, \
-             run `tenure lock {name} --rerun -- COMMAND`"
-        )
-    })
+    let cause = match slot.start {
+        _ if slot.calendar.is_none() || slot.is_named => return None,
+        start if start <= agenda.stored.recovered => {
+            "it may have run before the cluster was recovered; if it has not"
+        }
+        start if agenda.was_paused_at(start) => "the job was paused at that time; to run it anyway",
+        _ => return None,
+    };
+    Some(format!("skipping slot {time} of {name}: {cause}, run `tenure lock {name} --rerun -- COMMAND`"))
 }
 
 /// Stores the result of [`Slot::after_skip`], unless another caller writes the record first.
