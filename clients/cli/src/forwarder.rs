@@ -89,6 +89,17 @@ impl Forwarder {
         });
     }
 
+    /// Ends this process's own term with `token`, whose end a cut-off observer would not report.
+    pub fn end_term(&self, token: i64) {
+        self.shared.route.send_if_modified(|route| {
+            let is_current = route.token == token;
+            if is_current {
+                *route = Route::default();
+            }
+            is_current
+        });
+    }
+
     /// Keeps forwarding for some seconds, unless another signal arrives.
     pub async fn linger(&self) {
         let _ = signals::unless_signalled(tokio::time::sleep(LINGER)).await;
@@ -129,8 +140,8 @@ impl Shared {
             };
             let Ok(permit) = permits.clone().try_acquire_owned() else {
                 self.warn(format_args!(
-                    "refused a connection, because {} are open; the limit is half of `ulimit -Hn`, and at most \
-                     {CONNECTIONS_MAX}",
+                    "refused a connection, because {} are open; each takes two of `ulimit -Hn` beyond \
+                     the first {RESERVED_FILES}, up to {CONNECTIONS_MAX} connections",
                     self.connections_max
                 ));
                 continue;

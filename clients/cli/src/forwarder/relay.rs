@@ -4,8 +4,9 @@
 use std::future::{pending, poll_fn};
 use std::io;
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Poll, ready};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
@@ -19,8 +20,11 @@ const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(30))
     .with_interval(Duration::from_secs(10))
     .with_retries(3);
-/// Time after the end of a term in which the client still receives the leader's last response.
-const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
+/// Limits on the wait for a former leader's last response: for the leader to send it, and in total.
+/// Megabytes of a finished response can still be in the sockets' buffers when the client is slow.
+const LEADER_WAIT_MAX: Duration = Duration::from_millis(500);
+const FLUSH_TIMEOUT: Duration = Duration::from_mins(1);
+const FLUSH_TICK: Duration = Duration::from_millis(50);
 
 /// The side of a copy that has failed.
 enum Broken {
@@ -56,13 +60,14 @@ async fn exchange(
     term_ended: impl Future<Output = ()>,
 ) -> (bool, bool) {
     let ((from_client, to_client), (from_leader, to_leader)) = (client.split(), leader.split());
-    let mut request = pin!(copy(from_client, to_leader));
-    let mut response = pin!(copy(from_leader, to_client));
+    let (is_leader_slow, is_client_slow) = (AtomicBool::default(), AtomicBool::default());
+    let mut request = pin!(copy(from_client, to_leader, &is_leader_slow));
+    let mut response = pin!(copy(from_leader, to_client, &is_client_slow));
     let mut term_ended = pin!(term_ended);
 
     let client_half = tokio::select! {
         biased;
-        () = &mut term_ended => return (false, flush(response).await),
+        () = &mut term_ended => return (false, flush(response, &is_client_slow).await),
         copied = &mut response => {
             let Ok(leader_half) = copied else { return (false, false) };
             return tokio::select! {
@@ -83,20 +88,27 @@ async fn exchange(
     let is_request_whole = client_half.is_some();
     tokio::select! {
         biased;
-        () = term_ended => (false, flush(response).await),
+        () = term_ended => (false, flush(response, &is_client_slow).await),
         copied = &mut response => (is_request_whole && copied.is_ok(), copied.is_ok()),
         () = failure_of(client_half) => (false, false),
     }
 }
 
-/// Copies up to the end of `from`, passes that end on, and returns `from`.
-async fn copy<'a>(mut from: ReadHalf<'a>, mut to: WriteHalf<'_>) -> Result<ReadHalf<'a>, Broken> {
+/// Copies up to the end of `from`, passes that end on, and returns `from`. Sets `is_writing` while it
+/// waits for `to`.
+async fn copy<'a>(
+    mut from: ReadHalf<'a>,
+    mut to: WriteHalf<'_>,
+    is_writing: &AtomicBool,
+) -> Result<ReadHalf<'a>, Broken> {
     loop {
         let bytes = read(&mut from).await.map_err(|_| Broken::Source)?;
         if bytes.is_empty() {
             return to.shutdown().await.map(|()| from).map_err(|_| Broken::Destination);
         }
+        is_writing.store(true, Ordering::Relaxed);
         to.write_all(&bytes).await.map_err(|_| Broken::Destination)?;
+        is_writing.store(false, Ordering::Relaxed);
     }
 }
 
@@ -110,8 +122,20 @@ fn read(from: &mut ReadHalf<'_>) -> impl Future<Output = io::Result<Vec<u8>>> {
 }
 
 /// Returns whether the response has ended in order and in time.
-async fn flush<T>(response: impl Future<Output = Result<T, Broken>>) -> bool {
-    matches!(tokio::time::timeout(FLUSH_TIMEOUT, response).await, Ok(Ok(_)))
+async fn flush<T>(
+    mut response: impl Future<Output = Result<T, Broken>> + Unpin,
+    is_client_slow: &AtomicBool,
+) -> bool {
+    let mut leader_wait = Duration::ZERO;
+    let started = Instant::now();
+    while leader_wait < LEADER_WAIT_MAX && started.elapsed() < FLUSH_TIMEOUT {
+        match tokio::time::timeout(FLUSH_TICK, &mut response).await {
+            Ok(copied) => return copied.is_ok(),
+            Err(_) if is_client_slow.load(Ordering::Relaxed) => {}
+            Err(_) => leader_wait += FLUSH_TICK,
+        }
+    }
+    false
 }
 
 /// Waits until a peer that has finished sending is found dead. No read would notice that.

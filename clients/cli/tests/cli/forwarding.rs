@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::process::Command;
+use std::time::Duration;
 
 use rustix::process::Signal;
 use tempfile::TempDir;
@@ -132,6 +133,38 @@ fn last_leader_stays_while_the_cluster_is_down() {
 }
 
 #[test]
+fn slow_client_receives_the_finished_response_of_a_former_leader() {
+    let setup = Setup::start();
+    let (_forwarder, port) = setup.forward("");
+    setup.wait_for_log("forwarder", "neither a leader nor a candidate");
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let leader = setup.stand("a", listener.local_addr().unwrap().port(), "");
+    let mut client = connect(port);
+
+    // The response fills all buffers, so that its end waits behind bytes that the client has not read.
+    let (mut server, _) = listener.accept().unwrap();
+    server.set_write_timeout(Some(Duration::from_millis(500))).unwrap();
+    let sent: usize = std::iter::from_fn(|| server.write(&[b'a'; 1 << 16]).ok()).sum();
+    drop(server);
+
+    leader.signal(Signal::TERM);
+    let _successor = setup.stand("b", 1, "");
+    setup.wait_for_log("forwarder", "port 1\n");
+    // The client is slow for longer than the forwarder waits for a former leader.
+    std::thread::sleep(Duration::from_secs(1));
+    assert_eq!(client.read_to_end(&mut Vec::new()).map_err(|error| error.kind()), Ok(sent));
+}
+
+#[test]
+fn leader_whose_published_address_refuses_fails_its_check() {
+    let setup = Setup::start();
+    let port = serve(free_ports(&[0]), b'a');
+    let flags = format!("--value 127.0.0.2:{port} --port {port} --check tcp");
+    let _leader = setup.spawn("a", "", &format!("elect app --ttl 60s {flags} -- sleep 600"));
+    setup.wait_for_log("a", &format!("the published address 127.0.0.2:{port} accepts no connection"));
+}
+
+#[test]
 fn candidates_forward_stand_again_and_outlast_sigterm() {
     let setup = Setup::start();
     let ports = [0, 1].map(|_| free_ports(&[0]));
@@ -236,4 +269,20 @@ fn forwarder_says_when_it_has_lost_the_cluster() {
     setup.wait_for_log("forwarder", "the last known leader stays");
     setup.server.restart();
     setup.wait_for_log("forwarder", "responds again");
+}
+
+#[test]
+#[ignore = "takes too long for the default run"]
+fn candidate_that_loses_the_cluster_stops_forwarding_to_itself() {
+    let mut setup = Setup::start();
+    let (port, server_port) = (free_ports(&[0]), serve(free_ports(&[0]), b'a'));
+    let flags = format!("--ttl 15s --value 127.0.0.1:{server_port} --forward 127.0.0.1:{port}");
+    let _leader = setup.spawn("a", "", &format!("elect app {flags} -- sleep 600"));
+    setup.wait_for_log("a", "listening on");
+    let open = connect(port);
+    assert_eq!(next_byte(&open), Ok(b'a'));
+
+    setup.server.kill();
+    setup.wait_for_log("a", "standing again");
+    assert_eq!(next_byte(&open), Err(ErrorKind::ConnectionReset));
 }

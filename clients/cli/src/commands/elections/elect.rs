@@ -126,7 +126,8 @@ pub struct Elect {
 /// The progress of a candidacy.
 #[derive(Default)]
 struct Progress {
-    is_elected: Cell<bool>,
+    /// The token of the term, once the candidate is elected.
+    token: Cell<Option<i64>>,
     /// A signal or `--timeout` stops the command.
     is_stopping: Cell<bool>,
     is_handing_over: Cell<bool>,
@@ -203,6 +204,9 @@ impl Elect {
             }
             let progress = Progress::default();
             let candidacy = self.stand(&client, &session, check.as_ref(), &progress, &mut signals).await;
+            if let Some((forwarder, token)) = forwarder.as_ref().zip(progress.token.get()) {
+                forwarder.end_term(token);
+            }
 
             let was_replaced =
                 progress.is_handing_over.get() || candidacy.result.as_ref().is_err_and(Failure::is_lost);
@@ -262,7 +266,7 @@ impl Elect {
             stop_signal = stop_signal.or(Some(signal).filter(|signal| signals::is_stop(*signal)));
 
             // Before the election, a signal cancels the campaign.
-            if !progress.is_elected.get() {
+            if progress.token.get().is_none() {
                 let result = Err(Failure::not_acquired(format!("received {name} before being elected")));
                 return Candidacy { result, stop_signal, is_resigned: true };
             }
@@ -277,7 +281,7 @@ impl Elect {
         // The command's result takes precedence over that of the campaign.
         let result = match (progress.exit_code.take(), campaign_result) {
             (Some(exit_code), _) => exit_code,
-            (None, Err(error)) if progress.is_elected.get() => Err(Failure::lost(error)),
+            (None, Err(error)) if progress.token.get().is_some() => Err(Failure::lost(error)),
             (None, Err(error)) => Err(acquire_failure(error, self.wait.is_some())),
             (None, Ok(())) => {
                 Err(Failure::not_acquired(format!("not elected in {} within --wait", self.name)))
@@ -318,7 +322,7 @@ impl Elect {
         progress: &Progress,
     ) -> Result<(), Error> {
         let lead = |term: Term| async move {
-            progress.is_elected.set(true);
+            progress.token.set(Some(term.token()));
             let result = self.lead(&term, check, progress).await;
             let mut ending = progress.ending(&result);
             // Only a check or a value shows that the command is a server, and not a script with a leftover.
@@ -340,7 +344,7 @@ impl Elect {
         let mut patience = Patience::of_candidate(self.ttl);
         loop {
             match candidate.run_within(self.wait.unwrap_or(Duration::MAX), lead).await {
-                Err(error) if self.wait.is_none() && !progress.is_elected.get() => {
+                Err(error) if self.wait.is_none() && progress.token.get().is_none() => {
                     patience.keep_waiting(session, error).await?
                 }
                 result => return result.map(drop),

@@ -9,6 +9,7 @@ use crate::connection::Endpoints;
 use crate::connection::patience::Patience;
 use crate::failure::Failure;
 use crate::forwarder::{Forwarder, parse_address};
+use crate::output::warn;
 use crate::signals::Signals;
 
 const EXAMPLES: &str = "\
@@ -44,9 +45,12 @@ impl Forward {
             response => Ok(response),
         };
         let mut patience = Patience::unlimited();
-        tokio::select! {
+        let state = tokio::select! {
             _ = signals.next() => return Ok(()),
-            response = patience.open(contact) => drop(response??),
+            response = patience.open(contact) => response??,
+        };
+        if state.term.is_none() && state.candidates.is_empty() {
+            warn(&format!("{} has neither a leader nor a candidate; check the name", self.name));
         }
 
         forwarder.start(election, async {});

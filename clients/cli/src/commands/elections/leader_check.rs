@@ -5,8 +5,9 @@ use std::time::Duration;
 use clap::Args;
 use tenure_client::Term;
 use tenure_health::strip_brackets;
-use tenure_proto::tenure::v1::Health;
+use tenure_proto::tenure::v1::{Endpoint, Health};
 use tenure_recipes::election::VALUE_BYTES_MAX;
+use tenure_recipes::election::placement::Address;
 use tokio::time::Instant;
 use tonic::transport::Uri;
 
@@ -55,7 +56,12 @@ impl CheckFlags {
 /// instance, a warning counts as a failure but is never the last one.
 pub async fn wait_for_failure(check: LocalCheck, term: &Term, value: &str) {
     let times = check.times;
-    let check = check.logged(term.name().to_owned(), Vec::new());
+    let published = Address::parse(value).filter(|address| address.port != 0).map(|address| Endpoint {
+        host: strip_brackets(address.host).to_owned(),
+        port: address.port.into(),
+        ..Endpoint::default()
+    });
+    let check = check.logged(term.name().to_owned(), Vec::from_iter(published));
 
     // The server reports a leader that stays in this loop.
     while check.clone().run().await.health != Health::Passing {

@@ -82,7 +82,7 @@ impl Published {
         connect(&self.checked, endpoint.port, timeout).await.ok()?;
         Some(format!(
             "the check passes on {}, but the published address {} accepts no connection: {error}; make the \
-             service listen there, or set --host",
+             service listen there, or set --host, or --value for a leader",
             self.checked,
             format_authority(&endpoint.host, endpoint.port)
         ))
