@@ -10,6 +10,7 @@ use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use tenure_grpc::tenure_v1::members_client::MembersClient;
 use tenure_proto::etcdserverpb::{StatusRequest, StatusResponse};
 use tenure_proto::tenure::v1::ProbeRequest;
+use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::clock::Moment;
@@ -48,7 +49,11 @@ struct Shared {
     login: Arc<Login>,
     options: Options,
     lifecycle: Lifecycle,
+    burst_turns: Semaphore,
 }
+
+/// Number of operations of a burst that are in progress at a time.
+const BURST_MAX: usize = 16;
 
 /// The condition under which a call may be sent again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,7 +104,8 @@ impl Client {
     ) -> Result<Client, Error> {
         let login = Arc::default();
         let pool = Arc::new(Pool::new(endpoints, &options, secure, &login)?);
-        let shared = Arc::new(Shared { pool, login, options, lifecycle: Lifecycle::new() });
+        let burst_turns = Semaphore::new(BURST_MAX);
+        let shared = Arc::new(Shared { pool, login, options, lifecycle: Lifecycle::new(), burst_turns });
         Ok(Client { shared, generation: None, deadline: None, is_lengthy: false, attachment: Arc::default() })
     }
 
@@ -213,6 +219,13 @@ impl Client {
 
     pub(crate) fn lifecycle(&self) -> &Lifecycle {
         &self.shared.lifecycle
+    }
+
+    /// Runs `operation` in its turn among those that come in bursts, as the starts of a thousand jobs do.
+    /// All at once, they would time out behind each other, and the client would drop its streams.
+    pub(crate) async fn in_turn<T>(&self, operation: impl Future<Output = T>) -> T {
+        let _turn = self.shared.burst_turns.acquire().await;
+        operation.await
     }
 
     /// Sends a unary request, failing over to other members as far as `retry` allows.

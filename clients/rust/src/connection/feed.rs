@@ -35,6 +35,7 @@ pub(crate) struct Feed<M, T> {
     /// Silence after which the stream is reopened.
     idle_timeout: Duration,
     last_received: Moment,
+    opens_in_turn: bool,
 }
 
 impl<M: Clone, T> Feed<M, T> {
@@ -50,7 +51,13 @@ impl<M: Clone, T> Feed<M, T> {
             backoff: Backoff::default(),
             idle_timeout: Duration::MAX,
             last_received: Moment::now(),
+            opens_in_turn: false,
         }
+    }
+
+    /// Makes the feed open its stream [in turn](Client::in_turn), for a kind of which a client has many.
+    pub fn in_turn(self) -> Feed<M, T> {
+        Feed { opens_in_turn: true, ..self }
     }
 
     /// Makes the feed reopen its stream after two missed heartbeats, which the server sends every
@@ -101,7 +108,10 @@ impl<M: Clone, T> Feed<M, T> {
         self.stream = loop {
             let client = self.client.within(self.generation);
             let request = &self.request;
-            let error = match client.open_stream(|channel| open(channel, request.clone())).await {
+            // Boxed, so that a feed that waits for messages stays small.
+            let opening = Box::pin(client.open_stream(|channel| open(channel, request.clone())));
+            let opened = if self.opens_in_turn { client.in_turn(opening).await } else { opening.await };
+            let error = match opened {
                 Ok(stream) => break Some(stream),
                 Err(error) => error,
             };

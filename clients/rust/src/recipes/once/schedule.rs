@@ -130,7 +130,8 @@ impl Schedule {
             )
         });
         // The server sees from `declared_in` that it is another cluster.
-        Ok(Runner { lock: self.lock.clone(), feed: feed.with_heartbeat(HEARTBEAT).across_clusters(|_| {}) })
+        let feed = feed.with_heartbeat(HEARTBEAT).in_turn().across_clusters(|_| {});
+        Ok(Runner { lock: self.lock.clone(), feed })
     }
 }
 
@@ -188,7 +189,7 @@ impl Runner {
             return Ok(warning.or(is_declared.then_some(RunnerEvent::Declared)));
         };
 
-        match self.start(offer).await {
+        match self.lock.client().in_turn(Box::pin(self.start(offer))).await {
             Err(error) if !matches!(error, Error::Closed) && !error.is_unauthorized() => {
                 Ok(Some(RunnerEvent::Warning(format!("cannot start the job; it stays due: {error}"))))
             }
