@@ -53,7 +53,8 @@ async def reaction(sample: dict[str, Any], kind: str, user: str) -> str:
                 failed_at.append(member)
                 return writer.write(failure(sample, kind == "watch"))
 
-            if failed_at:
+            # On a slow machine, the probe for replaced clusters may come before the retry.
+            if failed_at and path != "/v1/members/probe":
                 place = "here" if member in failed_at else "elsewhere"
                 retries.put_nowait("login" if path == LOGIN != PATHS[kind] else place)
             writer.write(response(200, {}, SUCCESS))
@@ -86,6 +87,8 @@ async def reaction(sample: dict[str, Any], kind: str, user: str) -> str:
 def test_the_client_follows_each_hint(kind: str, user: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tenure._connection.backoff.Backoff.pause", lambda _: 0.001)
     monkeypatch.setattr(Deadline, "beat_at", lambda *_: 0)
+    # A move after silence would be taken for the reaction to the hint.
+    monkeypatch.setattr("tenure._connection.silence._PATIENCE_MIN", PATIENCE)
 
     for sample in SAMPLES["errors"] + SAMPLES["proxy_pages"]:
         expected = sample["retry"]
