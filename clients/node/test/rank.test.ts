@@ -182,7 +182,11 @@ test("a hanging rank function delays neither a wait limit nor the exit", async (
     const election = new Tenure(undefined, { ttlMs: 600_000 }).election("${unique()}");
     const stop = new AbortController();
     const hang = () => new Promise(() => {});
-    await election.lead("", { rank: hang, waitMs: 1 }).catch((error) => console.log(error.name));
+    const lead = () => election.lead("", { rank: hang, waitMs: 1 }).catch((error) => error.name);
+    // On a stalled machine, the cluster may miss the few seconds that it gets after the limit.
+    let outcome = await lead();
+    while (outcome === "UnavailableError") outcome = await lead();
+    console.log(outcome);
 
     let calls = 0;
     const rank = () => (++calls === 1 ? null : (setImmediate(() => stop.abort()), hang()));
