@@ -91,11 +91,10 @@ final class Acquisition {
     this.session = session;
     this.claim = claim;
     this.ticket = ticket;
-    enclosing =
-        Holder.enclosing().stream()
-            .filter(outer -> outer.session.cluster.equals(session.cluster))
-            .toList();
-    isLeading = claim.isTerm() || enclosing.stream().anyMatch(outer -> outer.isLeading);
+    enclosing = Holder.enclosing(session.cluster);
+    isLeading =
+        claim.isTerm()
+            || (!enclosing.isEmpty() && enclosing.stream().anyMatch(outer -> outer.isLeading));
   }
 
   /** Sends the request. Returns a valid grant, or null if it is queued or, without a wait, busy. */

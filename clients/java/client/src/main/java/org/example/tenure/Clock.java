@@ -1,6 +1,8 @@
 package org.example.tenure;
 
 import java.time.Duration;
+import java.util.Objects;
+import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.DoubleSupplier;
 
 /**
@@ -14,10 +16,13 @@ final class Clock {
   private static final Clock SYSTEM =
       new Clock(() -> (System.nanoTime() - ORIGIN) / 1e9, () -> System.currentTimeMillis() / 1e3);
 
+  /** The wall clock's least lead over the monotonic one, and the sum of its forward jumps. */
+  private record Correction(double offset, double suspended) {}
+
   private final DoubleSupplier monotonic;
   private final DoubleSupplier wall;
-  private double offset = NEVER;
-  private double suspended;
+  private final AtomicReference<Correction> correction =
+      new AtomicReference<>(new Correction(NEVER, 0));
 
   Clock(DoubleSupplier monotonic, DoubleSupplier wall) {
     this.monotonic = monotonic;
@@ -32,18 +37,24 @@ final class Clock {
     return Duration.ofNanos((long) (seconds * 1e9));
   }
 
-  synchronized double read() {
-    // Two readings bound the offset, so that a pause between them does not count as a jump.
-    double before = monotonic.getAsDouble();
-    double wallTime = wall.getAsDouble();
-    double after = monotonic.getAsDouble();
+  /** Takes no lock, because all threads read the clock many times in each call. */
+  double read() {
+    while (true) {
+      Correction known = Objects.requireNonNull(correction.get());
 
-    double jump = wallTime - after - offset;
-    if (jump >= JUMP_MIN) {
-      suspended += jump;
-      offset += jump;
+      // Two readings bound the offset, so that a pause between them does not count as a jump.
+      double before = monotonic.getAsDouble();
+      double wallTime = wall.getAsDouble();
+      double after = monotonic.getAsDouble();
+
+      double gain = wallTime - after - known.offset;
+      double jump = gain >= JUMP_MIN ? gain : 0;
+      double offset = Math.min(known.offset + jump, wallTime - before);
+      double suspended = known.suspended + jump;
+      if (offset == known.offset
+          || correction.compareAndSet(known, new Correction(offset, suspended))) {
+        return after + suspended;
+      }
     }
-    offset = Math.min(offset, wallTime - before);
-    return after + suspended;
   }
 }

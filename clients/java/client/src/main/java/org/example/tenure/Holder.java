@@ -1,6 +1,7 @@
 package org.example.tenure;
 
 import java.util.ArrayDeque;
+import java.util.ArrayList;
 import java.util.Deque;
 import java.util.List;
 import java.util.concurrent.CopyOnWriteArrayList;
@@ -42,6 +43,17 @@ final class Holder {
     return List.copyOf(ENCLOSING.get());
   }
 
+  /** Returns those of them that belong to one client. */
+  static List<Acquisition> enclosing(Cluster cluster) {
+    List<Acquisition> grants = new ArrayList<>(0);
+    for (Acquisition outer : ENCLOSING.get()) {
+      if (outer.session.cluster.equals(cluster)) {
+        grants.add(outer);
+      }
+    }
+    return grants;
+  }
+
   /** Returns whether a thread may make a request, which after the close only running work may. */
   boolean admits(Claim claim, Thread thread, double askedAt) {
     if (claim.isTerm()) {
@@ -79,8 +91,8 @@ final class Holder {
   }
 
   void checkNotNested(Claim claim) {
-    for (Acquisition outer : ENCLOSING.get()) {
-      if (outer.session.cluster.equals(cluster) && outer.claim.excludes(claim)) {
+    for (Acquisition outer : enclosing(cluster)) {
+      if (outer.claim.excludes(claim)) {
         throw new IllegalStateException(
             "this thread already runs under " + claim.subject() + ", which is not reentrant");
       }

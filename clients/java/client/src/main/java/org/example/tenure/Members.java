@@ -28,6 +28,10 @@ final class Members {
   private final Lookup lookup;
   private final Map<Endpoint, List<Member>> resolved = new HashMap<>();
   private final Set<Endpoint> resolving = new HashSet<>();
+
+  /** The values of {@code resolved}, in the order of the endpoints. */
+  private volatile List<Member> all = List.of();
+
   private volatile @Nullable Member current;
   private volatile boolean isClosed;
 
@@ -91,10 +95,8 @@ final class Members {
     return all().stream().filter(other -> !other.equals(member)).toList();
   }
 
-  synchronized List<Member> all() {
-    return endpoints.stream()
-        .flatMap(endpoint -> resolved.getOrDefault(endpoint, List.of()).stream())
-        .toList();
+  List<Member> all() {
+    return all;
   }
 
   /** Returns the addresses of an endpoint, after waiting for its first lookup. */
@@ -183,5 +185,7 @@ final class Members {
     }
     addresses.forEach(address -> members.add(new Member(endpoint, address)));
     resolved.put(endpoint, members);
+    all =
+        endpoints.stream().flatMap(one -> resolved.getOrDefault(one, List.of()).stream()).toList();
   }
 }

@@ -39,7 +39,10 @@ final class Response {
   }
 
   String readBody() throws IOException {
-    byte[] bytes = body.readNBytes(MESSAGE_BYTES_MAX + 1);
+    // With the exact length, a small body needs no large buffer.
+    long length = message.getEntity().getContentLength();
+    checkSize(length);
+    byte[] bytes = body.readNBytes(length < 0 ? MESSAGE_BYTES_MAX + 1 : (int) length);
     checkSize(bytes.length);
     return new String(bytes, UTF_8);
   }
@@ -62,7 +65,7 @@ final class Response {
     return DefaultConnectionReuseStrategy.INSTANCE.keepAlive(null, message, null);
   }
 
-  private static void checkSize(int bytes) throws ProtocolException {
+  private static void checkSize(long bytes) throws ProtocolException {
     if (bytes > MESSAGE_BYTES_MAX) {
       throw new ProtocolException("the response exceeds " + MESSAGE_BYTES_MAX + " bytes");
     }

@@ -1,5 +1,6 @@
 package org.example.tenure;
 
+import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
@@ -61,11 +62,12 @@ final class SplitCheck {
     look();
     await(startFirstWait(), limit);
 
-    List<CompletableFuture<Void>> verifications =
-        members.all().stream()
-            .filter(member -> member.isSuspect)
-            .map(suspect -> Threads.run(() -> verify(suspect)))
-            .toList();
+    List<CompletableFuture<Void>> verifications = new ArrayList<>();
+    for (Member member : members.all()) {
+      if (member.isSuspect) {
+        verifications.add(Threads.run(() -> verify(member)));
+      }
+    }
     for (CompletableFuture<Void> verification : verifications) {
       await(verification, limit);
       Threads.result(verification);

@@ -15,6 +15,8 @@ import java.nio.file.Files;
 import java.nio.file.Path;
 import java.time.Duration;
 import java.time.Instant;
+import java.util.ArrayDeque;
+import java.util.Deque;
 import java.util.List;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
@@ -77,6 +79,31 @@ final class ApiTest extends ClientTestBase {
     assertEquals(5, clock.read());
     wall[0] += 60;
     assertEquals(65, clock.read());
+  }
+
+  @Test
+  void clockKeepsASuspendThatAnotherThreadRecordsDuringAReading() {
+    Deque<Runnable> overtakers = new ArrayDeque<>();
+    double[] wall = {1000};
+    Clock clock =
+        new Clock(
+            () -> 5,
+            () -> {
+              double time = wall[0];
+              if (!overtakers.isEmpty()) {
+                overtakers.pop().run();
+              }
+              return time;
+            });
+    assertEquals(5, clock.read());
+
+    wall[0] += 60;
+    overtakers.add(() -> {
+      wall[0] += 30;
+      assertEquals(95, clock.read());
+    });
+    assertEquals(95, clock.read());
+    assertEquals(95, clock.read());
   }
 
   @Test
