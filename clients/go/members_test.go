@@ -241,8 +241,11 @@ func TestFirstAttemptStillCountsAfterAMove(t *testing.T) {
 
 func TestWriteAtASilentMemberIsNotRepeated(t *testing.T) {
 	db, members := connectToTrio(t)
+	// A write whose connection is not ready has not been sent, and moves on.
+	valueOf(t, db, "k")
 	resume := members.silenceFirst()
 	written := background(func() error { _, err := db.KV().Put(t.Context(), "k", "v"); return err })
+	eventually(t, "the write is sent", func() bool { return members.path("Put") != "" })
 	members.readUntilAt(t, db, "c")
 
 	resume()
