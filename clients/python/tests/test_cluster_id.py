@@ -425,6 +425,26 @@ def test_a_late_second_cluster_spares_holders_but_not_waiters(member, second, mo
         eventually(lambda: is_free(db, "job"))
 
 
+@pytest.mark.usefixtures("patient_callers")
+def test_a_first_attempt_gives_no_grant_beside_a_suspect(member, second, monkeypatch):
+    def find_suspect_meanwhile(cluster, *arguments):
+        cluster.members.all()[1].is_suspect = True
+        on_success(cluster, *arguments)
+
+    start(member)
+    second.kill()
+    on_success = _cluster.Cluster.on_success
+    monkeypatch.setattr(_split, "_ROUND_INTERVAL", 10 * PATIENCE)
+    endpoints = [member.endpoint, second.endpoint]
+    with Client(endpoints, ttl=LONG_TTL, timeout=10 * PATIENCE, ordered_endpoints=True) as db:
+        db.lock("job").acquire().release()
+        start(second)
+        with monkeypatch.context() as patch, pytest.raises(Refused, match="two clusters"):
+            patch.setattr(_cluster.Cluster, "on_success", find_suspect_meanwhile)
+            db.lock("job").acquire()
+        eventually(lambda: is_free(db, "job"))
+
+
 def test_a_cluster_that_does_not_serve_blocks_nothing(member, second, monkeypatch):
     async def probe(target, timeline):
         if timeline.cluster_id == other:

@@ -90,7 +90,8 @@ def test_blocks_that_end_out_of_order_leave_no_trail() -> None:
                 window.pop(0).close()
             assert tenure.current() is held
 
-        assert count_links() - before < 20
+        # Cancelled timers keep their contexts until they are due.
+        eventually(lambda: count_links() - before < 20)
         with pytest.raises(Deadlock):
             db.lock("outer").acquire()
         for block in window:

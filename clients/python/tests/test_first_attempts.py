@@ -1,5 +1,6 @@
 """Calls that begin in their caller's thread, and that the loop continues after a surprise."""
 
+import contextvars
 import json
 import logging
 import subprocess
@@ -134,7 +135,8 @@ def test_a_caller_gets_no_grant_that_a_report_has_revoked(proxy: Proxy, other: C
 def test_a_caller_gets_no_grant_after_a_shutdown(proxy: Proxy, other: Client, name: str) -> None:
     with connect(proxy.endpoint) as db, db.lock(f"{name}/work"):
         proxy.hold_responses = ACQUIRE
-        acquiring = background(db.lock(name).acquire)
+        # In a free-threaded build, the thread would inherit the context, and so count as part of the work.
+        acquiring = background(contextvars.Context().run, db.lock(name).acquire)
         eventually(lambda: proxy.held)
         db.shutdown(10 * PATIENCE)
         proxy.hold_responses = ()
