@@ -1,16 +1,18 @@
 //! Sessions: etcd leases with a record of their owner, and a record of their end if they did not
 //! expire. Knows nothing of the keys attached to a session.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use prost::Message;
 use tenure_proto::etcdserverpb::{RangeRequest, TxnRequest};
 use tenure_proto::range::key_after;
+use tenure_proto::tenure::v1::kill_session_request::Condition;
 use tenure_proto::tenure::v1::{Belonging, Ended, Session, ended};
 
 use crate::check;
 use crate::key::ROOT;
+use crate::layout::InternalKey;
 use crate::numbers::{HasSession, SessionId};
 use crate::primitives::{Failure, Primitives, grant_timer_lease};
 use crate::reads::{Freshness, ReadResults, Reads, decode, range_request, read_keys};
@@ -295,6 +297,35 @@ pub fn belonging(key: Bytes) -> Option<Belonging> {
     let name = segments.next().unwrap_or_default();
     let is_session_record = SESSION_KINDS.contains(&&*kind);
     (!is_session_record).then_some(Belonging { key, kind, name, role })
+}
+
+/// The names of the locks that a session holds, and of the elections that it leads.
+#[derive(Debug, Default)]
+pub struct Grants {
+    pub locks: BTreeSet<String>,
+    pub elections: BTreeSet<String>,
+}
+
+impl Grants {
+    /// Finds the grants among the keys of a session.
+    pub fn among(belongings: &[Belonging]) -> Grants {
+        let keys = belongings.iter().filter_map(|belonging| InternalKey::parse(&belonging.key));
+        let mut grants = Grants::default();
+        for key in keys.filter(InternalKey::is_holder) {
+            match key {
+                InternalKey::Lock(name, _) => grants.locks.insert(name),
+                InternalKey::Election(name, _) => grants.elections.insert(name),
+                _ => continue,
+            };
+        }
+        grants
+    }
+
+    /// Returns whether `seen` names all of these grants.
+    pub fn are_within(&self, seen: Condition) -> bool {
+        self.locks.is_subset(&seen.locks.into_iter().collect())
+            && self.elections.is_subset(&seen.elections.into_iter().collect())
+    }
 }
 
 /// Lists up to `limit` sessions after the id `after`, or from the beginning if `after` is 0.

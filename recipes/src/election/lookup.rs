@@ -68,6 +68,7 @@ impl<P: Primitives> Elections<P> {
                 candidate.ineligible_reason = reason.unwrap_or_default();
                 candidate.report_missing = response.awaits_reports && !reports.includes(candidate);
             }
+            response.failover_obstacle = failover_obstacle(&state).unwrap_or_default();
             response.policy =
                 Some(ElectionPolicy { settle_s: state.settle_s(), ..state.policy.to_message() });
             response.handover = state.handover.map(|handover| handover.value);
@@ -224,6 +225,17 @@ impl<P: Primitives> Elections<P> {
         }
         Ok(elections)
     }
+}
+
+/// Returns why nobody could succeed the current leader, if there is one.
+fn failover_obstacle(state: &State) -> Option<String> {
+    let leader = state.leading()?.leader.as_ref()?;
+    if state.policy.has_quorum() {
+        return state.reports().describe_shortage(leader);
+    }
+
+    let lack = if state.candidates.is_empty() { "stands" } else { "is eligible" };
+    state.best_candidate().is_none().then(|| format!("no other candidate {lack}"))
 }
 
 /// Returns why no candidate is being elected.

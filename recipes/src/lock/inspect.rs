@@ -55,7 +55,7 @@ pub async fn inspect<P: Primitives>(primitives: &P, name: &str, limit: i64) -> R
     let mut lock = summarize_record(primitives, name, &stored.record).await?;
     let mut holders = read_holders(primitives, name, &stored.record, limit, freshness).await?;
     fill_lease_times(primitives, &mut holders).await?;
-    fill_blocking_times(primitives, name, stored.record.delay_lease, &mut lock).await?;
+    fill_blocking_times(primitives, name, &mut lock).await?;
 
     Ok(Inspected { lock, holders, waiters, policy, revision })
 }
@@ -79,7 +79,6 @@ async fn fill_lease_times<P: Primitives>(primitives: &P, holders: &mut [LockHold
 async fn fill_blocking_times<P: Primitives>(
     primitives: &P,
     name: &str,
-    delay_lease: i64,
     lock: &mut LockSummary,
 ) -> Result<(), Failure> {
     for holder in &mut lock.revoked {
@@ -87,9 +86,8 @@ async fn fill_blocking_times<P: Primitives>(
         holder.remaining_s = super::revocation_wait_s(primitives, name, holder.token(), Some(&owner)).await?;
     }
 
-    if let Some(delay) = &mut lock.delay {
-        let ttl = primitives.time_to_live(delay_lease).await?;
-        delay.remaining_s = ttl.map_or(0, |ttl| ttl.remaining_s);
+    if lock.delay.is_some() {
+        lock.delay = Some(super::delay::describe(primitives, name).await?);
     }
     Ok(())
 }

@@ -75,7 +75,7 @@ pub async fn list<P: Primitives>(
             return Ok((locks, false, revision));
         };
 
-        let lock = summary(primitives, &name).await?;
+        let mut lock = summary(primitives, &name).await?;
         from = end_of_lock(&name);
         // Skip locks that only have a policy.
         if lock.holder_count == 0 && lock.waiter_count == 0 && lock.delay.is_none() {
@@ -84,6 +84,9 @@ pub async fn list<P: Primitives>(
 
         if locks.len() == limit {
             return Ok((locks, true, revision));
+        }
+        if lock.delay.is_some() {
+            lock.delay = Some(super::delay::describe(primitives, &name).await?);
         }
         locks.push(lock);
     }

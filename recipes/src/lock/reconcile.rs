@@ -2,7 +2,7 @@
 //! Any client or member that notices may do this; a second attempt finds nothing to do.
 
 use prost::Message;
-use tenure_proto::tenure::v1::{LockMark, LockRecord};
+use tenure_proto::tenure::v1::{LockDelayMark, LockRecord};
 
 use super::claim::QueuePlace;
 use super::keys::{Keys, Owner};
@@ -11,11 +11,10 @@ use super::lost::{LostHolder, Suspects};
 use super::plan::Plan;
 use super::records::{QueueEntry, StoredRecord, read_waiters};
 use super::request::exceeds_capacity;
-use super::{ATTEMPTS_MAX, contention_error};
+use super::{ATTEMPTS_MAX, contention_error, delay};
 use crate::planted::{self, Bug};
 use crate::primitives::{Failure, Primitives, grant_timer_lease};
 use crate::reads::{Freshness, Reads};
-use crate::session;
 use crate::step::{Step, TxnOutcome};
 use crate::tracking::revocation::remaining_s;
 use crate::write_permits::WritePermits;
@@ -184,7 +183,7 @@ async fn plan_due_transition<P: Primitives>(
     freshness: Freshness,
 ) -> Result<Step, Failure> {
     let keys = Keys::new(name);
-    let delay_s = longest_delay_s(primitives, lost).await?;
+    let due_delay = delay::longest(primitives, lost).await?;
 
     let mut plan = Plan::new(primitives, unix_ms);
     plan.add_lock(name, stored.clone(), freshness).await?;
@@ -198,28 +197,15 @@ async fn plan_due_transition<P: Primitives>(
         plan.remove_holder(name, &holder.owner, holder.mode, holder.mark.permits);
     }
 
-    if delay_s > 0 {
-        begin_delay(primitives, &mut plan, name, &keys, delay_s, stored.mod_revision).await?;
+    if let Some(mark) = &due_delay {
+        begin_delay(primitives, &mut plan, name, &keys, mark, stored.mod_revision).await?;
     }
 
     plan.promote(name).await?;
     Ok(plan.finish())
 }
 
-/// Returns the longest lock delay of the `lost` holders, or 0 if none applies. The way in which a
-/// holder's session ended can waive its delay.
-async fn longest_delay_s<P: Primitives>(primitives: &P, lost: &[LostHolder]) -> Result<i64, Failure> {
-    let mut delay_s = 0;
-    for holder in lost.iter().filter(|holder| holder.mark.delay_s > 0) {
-        let ended = session::ended(primitives, holder.owner.session).await?;
-        if !ended.as_ref().is_some_and(session::waives_delay) {
-            delay_s = delay_s.max(holder.mark.delay_s);
-        }
-    }
-    Ok(delay_s)
-}
-
-/// Adds a lock delay of `delay_s` to the plan, unless a longer delay is in progress.
+/// Adds the lock delay of `mark` to the plan, unless a longer delay is in progress.
 /// `record_revision` is the modification revision of the lock's record, and makes the lease id
 /// unique to this delay. Grants that lease at once, even if the plan is never committed.
 async fn begin_delay<P: Primitives>(
@@ -227,9 +213,11 @@ async fn begin_delay<P: Primitives>(
     plan: &mut Plan<'_, P>,
     name: &str,
     keys: &Keys<'_>,
-    delay_s: i64,
+    mark: &LockDelayMark,
     record_revision: i64,
 ) -> Result<(), Failure> {
+    let delay_s = mark.delay_s;
+
     // Never shorten a delay that is already running.
     let current_lease = plan.record(name).delay_lease;
     if current_lease != 0
@@ -252,7 +240,7 @@ async fn begin_delay<P: Primitives>(
         Err(failure) => return Err(failure),
     }
 
-    plan.step().put(keys.delay(), &LockMark { delay_s, ..LockMark::default() }, lease);
+    plan.step().put(keys.delay(), mark, lease);
     plan.record(name).delay_lease = lease;
     Ok(())
 }

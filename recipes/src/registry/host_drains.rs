@@ -66,23 +66,26 @@ impl<P: Primitives> Registry<P> {
     /// Stores or deletes a host's drain. Registered instances are not changed.
     pub async fn set_host_drain(&self, request: SetHostDrainRequest) -> Result<SetHostDrainResponse, Error> {
         validate::set_host_drain(&request)?;
-        let SetHostDrainRequest { host, service, reason, undrain, elections, aliases } = request;
+        let SetHostDrainRequest { host, service, reason, undrain, elections, aliases, condition } = request;
         let host = normalize_host(&host);
         let key = drained_hosts::key(&service, &host);
         let aliases = aliases.iter().filter(|_| elections).map(|alias| normalize_host(alias)).collect();
         let mut drain =
             HostDrain { host, service, reason, since_unix_ms: self.now_unix_ms(), elections, aliases };
 
-        if undrain {
-            self.resume_stops(&drain.host, &drain.service).await?;
-        }
-
         let mut attempts = Attempts::default();
         loop {
-            let (_, [stored]) = read_keys(&self.primitives, [&key]).await?;
+            let (revision, [stored]) = read_keys(&self.primitives, [&key]).await?;
+            if let (Some(seen), Some(stored)) = (&condition, &stored)
+                && decode(stored).as_ref() != Some(seen)
+            {
+                return Ok(SetHostDrainResponse { header: header(revision), changed: true });
+            }
+
             let mut step = Step::default();
             step.require_as_read(key.clone(), stored.as_ref());
             if undrain {
+                self.resume_stops(&drain.host, &drain.service).await?;
                 step.delete(key.clone());
             } else if let Some(earlier) = stored.as_ref().and_then(decode) {
                 drain.since_unix_ms = earlier.since_unix_ms;
@@ -101,7 +104,9 @@ impl<P: Primitives> Registry<P> {
             }
 
             match step.commit(&self.primitives).await? {
-                Some(revision) => return Ok(SetHostDrainResponse { header: header(revision) }),
+                Some(revision) => {
+                    return Ok(SetHostDrainResponse { header: header(revision), changed: false });
+                }
                 None => attempts.record_conflict()?,
             }
         }

@@ -13,6 +13,7 @@
 //! | `/ui/logout`   | an empty object, once the request's token is revoked                       |
 //!
 //! None of them requires a login, because a login needs a quorum. They reveal no keys or values.
+//! A member that waits for a quorum at its start serves those that are read with `GET`.
 //! All addresses are relative, so that a proxy can serve the console below a path prefix.
 
 mod activity;
@@ -73,6 +74,7 @@ const FILES: &[(&str, &[u8])] = files![
     "lib/keyboard.js",
     "lib/keys.js",
     "lib/lists.js",
+    "lib/loaded.js",
     "lib/parts.js",
     "lib/permissions.js",
     "lib/problems.js",
@@ -82,6 +84,7 @@ const FILES: &[(&str, &[u8])] = files![
     "lib/search.js",
     "lib/storage.js",
     "lib/table.js",
+    "lib/task.js",
     "lib/text.js",
     "lib/transfers.js",
     "main.js",
@@ -118,6 +121,13 @@ pub fn needs_redirect(request: &Request<Body>) -> bool {
     let is_browser = accepts.starts_with(b"text/html");
     let path = request.uri().path();
     matches!(*request.method(), Method::GET | Method::HEAD) && (path == "/ui" || (path == "/" && is_browser))
+}
+
+/// Returns whether the request asks for a file or a document of the console, or for the way there.
+/// A browser's preflight request counts too.
+pub fn is_read(request: &Request<Body>) -> bool {
+    let is_reading = matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS);
+    (is_reading && request.uri().path().starts_with(PATH)) || needs_redirect(request)
 }
 
 /// Redirects to the console. The location is relative, which keeps a proxy's path prefix.
@@ -326,7 +336,7 @@ mod tests {
             }
         }
 
-        found.retain(|name| !name.ends_with(".json"));
+        found.retain(|name| !name.ends_with(".json") && !name.ends_with(".d.ts"));
         found.sort();
         assert_eq!(found, FILES.iter().map(|(name, _)| (*name).to_owned()).collect::<Vec<_>>());
     }

@@ -2,7 +2,9 @@
 //!
 //! The health endpoints, the status and the member list are always served: by [`Starting`] until
 //! the node runs, and then by the real services. [`Gate`] holds all other requests, as the listen
-//! queue would, and refuses them once the member is blocked.
+//! queue would, and refuses them once the member is blocked. The console's files and documents pass
+//! then, if the node runs. Keys and backups do not: until it has a leader, a restarted member may not
+//! even have applied the entry that enabled authentication.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -22,7 +24,7 @@ use tonic::codegen::{BoxFuture, Service};
 
 use super::frames::{Unframer, frame};
 use super::routes::Routes;
-use super::{call, is_grpc, pages, v2};
+use super::{call, console, is_grpc, pages, v2};
 use crate::api::not_serving_status as not_serving;
 use crate::config::{Config, ETCD_COMPATIBILITY_VERSION};
 use crate::methods::{self, Rpc, WhileWaiting};
@@ -85,6 +87,8 @@ impl Gate {
         if path == "/health" && self.readiness.is_delayed() && request.uri().query().is_none() {
             // Scripts that start a restored member count on each attempt to take its time.
             let _ = tokio::time::timeout(HEALTH_DELAY_MAX, self.readiness.serving_or_blocked()).await;
+        } else if console::is_read(&request) {
+            self.readiness.settled().await;
         } else if !is_diagnostic(path) {
             // gRPC clients retry a refusal. A plain HTTP client may have only this attempt.
             if is_grpc(&request) {
@@ -154,6 +158,10 @@ impl Starting {
     pub async fn respond(self: Arc<Self>, request: Request<Body>) -> Response<Body> {
         if is_grpc(&request) {
             return self.call(request).await;
+        }
+
+        if console::is_read(&request) {
+            return refuse(&request, self.readiness.message().unwrap_or_default());
         }
 
         let uri = request.uri().clone();

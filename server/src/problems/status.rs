@@ -77,7 +77,6 @@ impl StatusReader {
     pub fn read(&self, facts: MemberFacts, jobs: &Jobs) -> MemberStatus {
         let base = status_before_node(&self.readiness);
         let is_serving = base.waiting.is_none();
-        let shows_console = self.has_console && is_serving;
 
         let unix_ms = self.clock.unix_ms();
         let leadership = *self.consensus.leadership().borrow();
@@ -112,10 +111,10 @@ impl StatusReader {
             level_limit: self.levels.limit(),
             level_supported: tenure_state::level::LATEST,
             origin: Some(origin_of(self.peers.timeline())),
-            members: self.members(shows_console),
+            members: self.members(),
             ..base
         };
-        if !shows_console {
+        if !self.has_console {
             return status;
         }
 
@@ -129,11 +128,15 @@ impl StatusReader {
         }
     }
 
-    fn members(&self, shows_console: bool) -> Vec<Member> {
+    fn members(&self) -> Vec<Member> {
         let listed: Vec<_> = self.view.machine().members().iter().cloned().collect();
         let describe = |tenure_state::Member { id, name, client_urls, is_learner, .. }| {
             let member = Member { id, connected: self.is_connected(id), ..Member::default() };
-            if shows_console { Member { name, client_urls, learner: is_learner, ..member } } else { member }
+            if self.has_console {
+                Member { name, client_urls, learner: is_learner, ..member }
+            } else {
+                member
+            }
         };
         listed.into_iter().map(describe).collect()
     }

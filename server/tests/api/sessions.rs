@@ -167,7 +167,7 @@ async fn renewal_of_ended_session_reports_the_reason() {
         session: killed,
         reason: "host is dead".into(),
         by: "ops".into(),
-        skip_delay: false,
+        ..KillSessionRequest::default()
     };
     assert!(client.sessions.kill(kill).await.unwrap().into_inner().killed);
     client.lease.lease_revoke(LeaseRevokeRequest { id: revoked }).await.unwrap();
@@ -180,6 +180,33 @@ async fn renewal_of_ended_session_reports_the_reason() {
         (0, How::Killed, "host is dead", "ops")
     );
     assert_eq!((beats[1].ttl, second.how()), (0, How::Killed));
+}
+
+#[tokio::test]
+async fn kill_spares_a_session_that_holds_more_than_its_condition_names() {
+    let server = Server::start();
+    let mut client = Client::connect(&server).await;
+    let mut locks = LocksClient::connect(server.endpoint()).await.unwrap();
+    let session = client.open("").await.id;
+    let acquire = AcquireLockRequest {
+        locks: vec![LockSpec { name: "jobs".into(), ..LockSpec::default() }],
+        session_id: session,
+        owner_id: "cron".into(),
+        ..AcquireLockRequest::default()
+    };
+    locks.acquire(acquire).await.unwrap();
+
+    let seen = |locks: &[&str], elections: &[&str]| {
+        let owned = |names: &[&str]| names.iter().map(ToString::to_string).collect();
+        let condition = kill_session_request::Condition { locks: owned(locks), elections: owned(elections) };
+        KillSessionRequest { session, condition: Some(condition), ..KillSessionRequest::default() }
+    };
+    let refused = client.sessions.kill(seen(&[], &["jobs"])).await.unwrap().into_inner();
+    assert_eq!((refused.killed, refused.changed), (false, true));
+    assert!(client.get(session).await.session.is_some());
+
+    let killed = client.sessions.kill(seen(&["jobs", "released"], &[])).await.unwrap().into_inner();
+    assert_eq!((killed.killed, killed.changed), (true, false));
 }
 
 /// Tests all effects of killing a session. A client that follows the lock learns why the holder
@@ -213,7 +240,7 @@ async fn killing_session_notifies_holder_and_grants_next_waiter() {
         session: holder,
         reason: "host is dead".into(),
         by: "ops".into(),
-        skip_delay: false,
+        ..KillSessionRequest::default()
     };
     assert!(client.sessions.kill(kill).await.unwrap().into_inner().killed);
 

@@ -135,7 +135,7 @@ fn founding_member_tells_only_its_version_and_its_reason() {
 
 #[test]
 #[ignore = "takes too long for the default run"]
-fn restarted_member_that_waits_for_a_quorum_hides_the_fields_of_the_console() {
+fn restarted_member_that_waits_for_a_quorum_serves_the_console_but_no_data() {
     let mut cluster = Cluster::start(2);
     cluster.members.iter_mut().for_each(Server::kill);
     cluster.members[0].spawn();
@@ -144,7 +144,12 @@ fn restarted_member_that_waits_for_a_quorum_hides_the_fields_of_the_console() {
         status.file_bytes > 0 && status.members.len() == 2
     });
     assert!(status.waiting.is_some() && !status.has_leader, "{status:?}");
-    assert_has_no_fields_of_the_console(&status);
+    assert_eq!(status.quorum.unwrap().missing.len(), 1);
+
+    let port = cluster.members[0].launch.client_port;
+    for (path, expected) in [("/ui/", 200), ("/ui/status", 200), ("/ui/settings", 200), ("/v1/keys/a", 503)] {
+        assert_eq!(Request { host: "127.0.0.1", ..Request::get(path) }.send(port).status, expected, "{path}");
+    }
 }
 
 #[test]

@@ -81,6 +81,10 @@ fn mode(lock: &LockSummary) -> String {
 
 fn state(lock: &LockSummary) -> String {
     match &lock.delay {
+        Some(delay) if delay.lost_owner_id.is_empty() && delay.remaining_s < 0 => "delayed".into(),
+        Some(delay) if delay.lost_owner_id.is_empty() => {
+            format!("delayed {}", format_seconds(delay.remaining_s))
+        }
         Some(delay) => {
             format!("delayed {} (holder {} lost)", format_seconds(delay.remaining_s), delay.lost_owner_id)
         }

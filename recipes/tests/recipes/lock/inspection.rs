@@ -1,7 +1,8 @@
 //! Inspect, list and watch: the calls that tell users and storage services about locks.
 
+use tenure_proto::tenure::v1::lock_event::End;
 use tenure_recipes::Token;
-use tenure_recipes::lock::{self, LockUpdate};
+use tenure_recipes::lock::{self, LockRequest, LockUpdate};
 
 use super::fixture::{Fixture, NOW, exclusive, request, shared};
 
@@ -17,6 +18,22 @@ fn successor_grant_time_is_time_of_reconciliation() {
     let inspected = fixture.run(|store| async move { lock::inspect(&store, "x", 0).await.unwrap() });
     let holder = &inspected.holders[0];
     assert_eq!((&*holder.owner_id, holder.since_unix_ms), ("b", NOW));
+}
+
+#[test]
+fn inspect_and_list_give_the_cause_and_the_rest_of_a_delay() {
+    let fixture = Fixture::with_sessions(&[1]);
+    fixture.hold(LockRequest { delay_s: Some(90), ..request(1, "a", &[exclusive("x")]) });
+    fixture.store.expire(1);
+    fixture.reconcile("x");
+
+    let inspected = fixture.run(|store| async move { lock::inspect(&store, "x", 0).await.unwrap() });
+    let delay = inspected.lock.delay.unwrap();
+    assert_eq!((delay.lost_session_id, &*delay.lost_owner_id, delay.how()), (1, "a", End::Expired));
+    assert_eq!(delay.remaining_s, 90);
+
+    let (listed, ..) = fixture.run(|store| async move { lock::list(&store, "", "", 0).await.unwrap() });
+    assert_eq!(listed[0].delay, Some(delay));
 }
 
 #[test]

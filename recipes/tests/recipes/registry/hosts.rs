@@ -4,7 +4,9 @@ use std::assert_matches;
 
 use tenure_proto::tenure::v1::drain::End;
 use tenure_proto::tenure::v1::set_instance_request::Change;
-use tenure_proto::tenure::v1::{Drain, RegisterRequest, Registration, SetHostDrainRequest};
+use tenure_proto::tenure::v1::{
+    Drain, HostDrain, ListHostDrainsRequest, RegisterRequest, Registration, SetHostDrainRequest,
+};
 use tenure_recipes::registry::{HostIndex, host_names};
 use tenure_recipes::{Error, Reason};
 
@@ -51,6 +53,31 @@ fn kept_drain_applies_to_its_host_and_service() {
         fixture.step(400 * 86_400_000);
         assert_eq!(starts_routable(&mut fixture, on("a", "10.0.0.1", 1)), is_routable, "{host} {service}");
     }
+}
+
+#[test]
+fn undrain_with_a_condition_leaves_another_drain() {
+    let fixture = Fixture::new();
+    let stored = || {
+        let registry = fixture.registry.clone();
+        run(async move { registry.list_host_drains(ListHostDrainsRequest::default()).await }).unwrap().drains
+    };
+    let is_refused = |seen: HostDrain| {
+        let registry = fixture.registry.clone();
+        let condition = Some(seen);
+        let request =
+            SetHostDrainRequest { host: "a".into(), undrain: true, condition, ..Default::default() };
+        run(async move { registry.set_host_drain(request).await }).unwrap().changed
+    };
+    set_drain(&fixture, "a", "", false).unwrap();
+    let drain = stored().remove(0);
+
+    assert!(is_refused(HostDrain { reason: "an earlier one".into(), ..drain.clone() }));
+    assert_eq!(stored().len(), 1);
+
+    // A retry finds no drain, and succeeds too.
+    assert!(!is_refused(drain.clone()) && !is_refused(drain));
+    assert_eq!(stored(), []);
 }
 
 #[test]

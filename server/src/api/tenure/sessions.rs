@@ -200,13 +200,22 @@ impl Sessions for SessionService {
         request: Request<KillSessionRequest>,
     ) -> Result<Response<KillSessionResponse>, Status> {
         let author = authentication::author(&request)?;
-        let KillSessionRequest { session, reason, by, skip_delay } = request.into_inner();
+        let KillSessionRequest { session, reason, by, skip_delay, condition } = request.into_inner();
         // The check of the session's keys needs a current state, in which the session exists.
         if self.store.is_limited(&author) {
             self.store.catch_up().await?;
         }
         let involved = claims::with_session(Claims::default(), session);
         let store = self.store.open(&author, claims::to_revoke(involved, skip_delay)).await?;
+
+        if let Some(seen) = condition {
+            let found = find(&store, SessionId(session)).await.map_err(reason::from_failure)?;
+            if !session::Grants::among(&found.belongings).are_within(seen) {
+                let unmet = KillSessionResponse { changed: true, ..KillSessionResponse::default() };
+                return Ok(Response::new(KillSessionResponse { header: self.header(), ..unmet }));
+            }
+        }
+
         let end_record =
             Ended { session, reason, by, skip_delay, unix_ms: self.store.unix_ms(), ..Ended::default() };
 
@@ -215,7 +224,7 @@ impl Sessions for SessionService {
         // Report how long the session's revoked grants may still block their successors.
         let max_wait_s = revocation::session_wait_s(&store, SessionId(session)).await;
         let max_wait_s = max_wait_s.map_err(reason::from_failure)?;
-        Ok(Response::new(KillSessionResponse { header: self.header(), killed, max_wait_s }))
+        Ok(Response::new(KillSessionResponse { header: self.header(), killed, max_wait_s, changed: false }))
     }
 }
 

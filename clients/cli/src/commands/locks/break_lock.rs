@@ -6,11 +6,11 @@ use tenure_client::proto::tenure::v1::depose_response::Outcome;
 use tenure_client::proto::tenure::v1::{BreakLockRequest, DeposeRequest};
 
 use crate::commands::inspection::queries::inspect_election;
-use crate::commands::revocation::announce_wait;
+use crate::commands::revocation::{announce_wait, warn_of_vacancy};
 use crate::connection::Endpoints;
 use crate::failure::Failure;
 use crate::labels;
-use crate::output::{escape, print_line, problems, warn};
+use crate::output::print_line;
 
 const EXAMPLES: &str = "\
 Revokes only the grant with this fencing token, so a newer holder is never revoked by accident.
@@ -91,11 +91,7 @@ impl Break {
         let is_selected = self.session.is_none_or(|session| session == leader.session_id)
             && self.owner.as_ref().is_none_or(|owner| *owner == leader.id);
         if term.token == token && is_selected {
-            // Ignore a failure to read the warnings, which must not keep a leader from being deposed.
-            let problems = problems::of_name(client, name).await.unwrap_or_default();
-            for problem in problems.iter().filter(|problem| problem.code == "election-degraded") {
-                warn(&escape(&problem.message));
-            }
+            warn_of_vacancy(client, name, &state.failover_obstacle).await;
 
             let by = format!("by {}", labels::operator());
             let note = if self.reason.is_empty() { by } else { format!("{} ({by})", self.reason) };

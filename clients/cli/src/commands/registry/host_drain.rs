@@ -160,6 +160,7 @@ impl HostDrain {
             undrain: false,
             elections,
             aliases: names[1..].to_vec(),
+            condition: None,
         };
         self.client.admin().set_host_drain(request).await.map_err(|error| match error {
             Error::Refused { code: Code::PermissionDenied, .. } if elections => Failure::failed(format!(

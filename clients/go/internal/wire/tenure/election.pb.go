@@ -2857,9 +2857,11 @@ type ElectionLeaderResponse struct {
 	// epoch of `term`, or for 0 if there is none.
 	AwaitsReports bool `protobuf:"varint,9,opt,name=awaits_reports,json=awaitsReports,proto3" json:"awaits_reports,omitempty"`
 	// With the pause QUORUM: who has reported and who has not, as a phrase.
-	Reports       string `protobuf:"bytes,10,opt,name=reports,proto3" json:"reports,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Reports string `protobuf:"bytes,10,opt,name=reports,proto3" json:"reports,omitempty"`
+	// With `detail`: why nobody could succeed the current leader, as a phrase. Empty if somebody could.
+	FailoverObstacle string `protobuf:"bytes,11,opt,name=failover_obstacle,json=failoverObstacle,proto3" json:"failover_obstacle,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *ElectionLeaderResponse) Reset() {
@@ -2958,6 +2960,13 @@ func (x *ElectionLeaderResponse) GetAwaitsReports() bool {
 func (x *ElectionLeaderResponse) GetReports() string {
 	if x != nil {
 		return x.Reports
+	}
+	return ""
+}
+
+func (x *ElectionLeaderResponse) GetFailoverObstacle() string {
+	if x != nil {
+		return x.FailoverObstacle
 	}
 	return ""
 }
@@ -4890,7 +4899,7 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\bhandover\x18\x04 \x01(\v2!.tenure.client.tenure.v1.HandoverR\bhandover\"C\n" +
 	"\x15ElectionLeaderRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
-	"\x06detail\x18\x02 \x01(\bR\x06detail\"\x94\x05\n" +
+	"\x06detail\x18\x02 \x01(\bR\x06detail\"\xc1\x05\n" +
 	"\x16ElectionLeaderResponse\x12B\n" +
 	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\x12\x16\n" +
 	"\x06vacant\x18\x02 \x01(\bR\x06vacant\x129\n" +
@@ -4904,7 +4913,8 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\x06policy\x18\b \x01(\v2'.tenure.client.tenure.v1.ElectionPolicyR\x06policy\x12%\n" +
 	"\x0eawaits_reports\x18\t \x01(\bR\rawaitsReports\x12\x18\n" +
 	"\areports\x18\n" +
-	" \x01(\tR\areports\"[\n" +
+	" \x01(\tR\areports\x12+\n" +
+	"\x11failover_obstacle\x18\v \x01(\tR\x10failoverObstacle\"[\n" +
 	"\x05Pause\x12\b\n" +
 	"\x04NONE\x10\x00\x12\x0e\n" +
 	"\n" +

@@ -1444,7 +1444,8 @@ func (x *LockWaiter) GetSinceUnixMs() int64 {
 type LockDelay struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Seconds; -1 if not determined.
-	RemainingS    int64  `protobuf:"varint,1,opt,name=remaining_s,json=remainingS,proto3" json:"remaining_s,omitempty"`
+	RemainingS int64 `protobuf:"varint,1,opt,name=remaining_s,json=remainingS,proto3" json:"remaining_s,omitempty"`
+	// Only Inspect and List name the holder. A delay after a recovery has none.
 	LostSessionId int64  `protobuf:"varint,2,opt,name=lost_session_id,json=lostSessionId,proto3" json:"lost_session_id,omitempty"`
 	LostOwnerId   string `protobuf:"bytes,3,opt,name=lost_owner_id,json=lostOwnerId,proto3" json:"lost_owner_id,omitempty"`
 	// As in LockEvent.Ended.

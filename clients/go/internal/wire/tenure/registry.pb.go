@@ -1854,7 +1854,10 @@ type SetHostDrainRequest struct {
 	// a greater final rank. Needs the permission to write all elections, and acts from feature level 11.
 	Elections bool `protobuf:"varint,5,opt,name=elections,proto3" json:"elections,omitempty"`
 	// With `elections`: up to 63 addresses of the host, by which candidates match too.
-	Aliases       []string `protobuf:"bytes,6,rep,name=aliases,proto3" json:"aliases,omitempty"`
+	Aliases []string `protobuf:"bytes,6,rep,name=aliases,proto3" json:"aliases,omitempty"`
+	// The drain as an operator has seen it. If another one is stored, nothing is changed. A member of
+	// 0.8.0 does not know this field.
+	Condition     *HostDrain `protobuf:"bytes,7,opt,name=condition,proto3" json:"condition,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1931,9 +1934,18 @@ func (x *SetHostDrainRequest) GetAliases() []string {
 	return nil
 }
 
+func (x *SetHostDrainRequest) GetCondition() *HostDrain {
+	if x != nil {
+		return x.Condition
+	}
+	return nil
+}
+
 type SetHostDrainResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Header        *etcd.ResponseHeader   `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Header *etcd.ResponseHeader   `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
+	// The stored drain differs from `condition`, and stays as it is.
+	Changed       bool `protobuf:"varint,2,opt,name=changed,proto3" json:"changed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1973,6 +1985,13 @@ func (x *SetHostDrainResponse) GetHeader() *etcd.ResponseHeader {
 		return x.Header
 	}
 	return nil
+}
+
+func (x *SetHostDrainResponse) GetChanged() bool {
+	if x != nil {
+		return x.Changed
+	}
+	return false
 }
 
 type ListHostDrainsRequest struct {
@@ -4868,16 +4887,18 @@ const file_tenure_v1_registry_proto_rawDesc = "" +
 	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\"\n" +
 	"\rsince_unix_ms\x18\x04 \x01(\x03R\vsinceUnixMs\x12\x1c\n" +
 	"\telections\x18\x05 \x01(\bR\telections\x12\x18\n" +
-	"\aaliases\x18\x06 \x03(\tR\aaliases\"\xad\x01\n" +
+	"\aaliases\x18\x06 \x03(\tR\aaliases\"\xef\x01\n" +
 	"\x13SetHostDrainRequest\x12\x12\n" +
 	"\x04host\x18\x01 \x01(\tR\x04host\x12\x18\n" +
 	"\aservice\x18\x02 \x01(\tR\aservice\x12\x16\n" +
 	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x18\n" +
 	"\aundrain\x18\x04 \x01(\bR\aundrain\x12\x1c\n" +
 	"\telections\x18\x05 \x01(\bR\telections\x12\x18\n" +
-	"\aaliases\x18\x06 \x03(\tR\aaliases\"Z\n" +
+	"\aaliases\x18\x06 \x03(\tR\aaliases\x12@\n" +
+	"\tcondition\x18\a \x01(\v2\".tenure.client.tenure.v1.HostDrainR\tcondition\"t\n" +
 	"\x14SetHostDrainResponse\x12B\n" +
-	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\"1\n" +
+	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\x12\x18\n" +
+	"\achanged\x18\x02 \x01(\bR\achanged\"1\n" +
 	"\x15ListHostDrainsRequest\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\"\x98\x01\n" +
 	"\x16ListHostDrainsResponse\x12B\n" +
@@ -5207,59 +5228,60 @@ var file_tenure_v1_registry_proto_depIdxs = []int32{
 	65, // 21: tenure.client.tenure.v1.SetInstanceResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	5,  // 22: tenure.client.tenure.v1.SetInstanceResponse.outcome:type_name -> tenure.client.tenure.v1.SetInstanceResponse.Outcome
 	10, // 23: tenure.client.tenure.v1.SetInstanceResponse.instance:type_name -> tenure.client.tenure.v1.Instance
-	65, // 24: tenure.client.tenure.v1.SetHostDrainResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	65, // 25: tenure.client.tenure.v1.ListHostDrainsResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	22, // 26: tenure.client.tenure.v1.ListHostDrainsResponse.drains:type_name -> tenure.client.tenure.v1.HostDrain
-	54, // 27: tenure.client.tenure.v1.InstanceSelector.labels:type_name -> tenure.client.tenure.v1.InstanceSelector.LabelsEntry
-	0,  // 28: tenure.client.tenure.v1.InstanceSelector.healths:type_name -> tenure.client.tenure.v1.Health
-	28, // 29: tenure.client.tenure.v1.LookupRequest.services:type_name -> tenure.client.tenure.v1.ServiceRange
-	27, // 30: tenure.client.tenure.v1.LookupRequest.selector:type_name -> tenure.client.tenure.v1.InstanceSelector
-	30, // 31: tenure.client.tenure.v1.LookupRequest.after:type_name -> tenure.client.tenure.v1.InstancePlace
-	65, // 32: tenure.client.tenure.v1.LookupResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	10, // 33: tenure.client.tenure.v1.LookupResponse.instances:type_name -> tenure.client.tenure.v1.Instance
-	30, // 34: tenure.client.tenure.v1.LookupResponse.next:type_name -> tenure.client.tenure.v1.InstancePlace
-	32, // 35: tenure.client.tenure.v1.LookupResponse.protections:type_name -> tenure.client.tenure.v1.ProtectedService
-	41, // 36: tenure.client.tenure.v1.ProtectedService.protection:type_name -> tenure.client.tenure.v1.Protection
-	28, // 37: tenure.client.tenure.v1.WatchInstancesRequest.services:type_name -> tenure.client.tenure.v1.ServiceRange
-	27, // 38: tenure.client.tenure.v1.WatchInstancesRequest.selector:type_name -> tenure.client.tenure.v1.InstanceSelector
-	65, // 39: tenure.client.tenure.v1.WatchInstancesResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	55, // 40: tenure.client.tenure.v1.WatchInstancesResponse.snapshot_part:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.SnapshotPart
-	56, // 41: tenure.client.tenure.v1.WatchInstancesResponse.snapshot_end:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.SnapshotEnd
-	57, // 42: tenure.client.tenure.v1.WatchInstancesResponse.delta:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Delta
-	58, // 43: tenure.client.tenure.v1.WatchInstancesResponse.bookmark:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Bookmark
-	59, // 44: tenure.client.tenure.v1.WatchInstancesResponse.reset:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Reset
-	40, // 45: tenure.client.tenure.v1.ServicePolicy.projections:type_name -> tenure.client.tenure.v1.Projection
-	36, // 46: tenure.client.tenure.v1.ServicePolicy.check:type_name -> tenure.client.tenure.v1.HealthCheck
-	61, // 47: tenure.client.tenure.v1.HealthCheck.headers:type_name -> tenure.client.tenure.v1.HealthCheck.HeadersEntry
-	62, // 48: tenure.client.tenure.v1.HealthCheck.tls:type_name -> tenure.client.tenure.v1.HealthCheck.Tls
-	65, // 49: tenure.client.tenure.v1.InspectChecksResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	39, // 50: tenure.client.tenure.v1.InspectChecksResponse.checks:type_name -> tenure.client.tenure.v1.LatestCheck
-	0,  // 51: tenure.client.tenure.v1.LatestCheck.health:type_name -> tenure.client.tenure.v1.Health
-	63, // 52: tenure.client.tenure.v1.Projection.naming:type_name -> tenure.client.tenure.v1.Projection.Naming
-	64, // 53: tenure.client.tenure.v1.Projection.skydns:type_name -> tenure.client.tenure.v1.Projection.SkyDns
-	35, // 54: tenure.client.tenure.v1.Service.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
-	41, // 55: tenure.client.tenure.v1.Service.protection:type_name -> tenure.client.tenure.v1.Protection
-	65, // 56: tenure.client.tenure.v1.ListServicesResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	42, // 57: tenure.client.tenure.v1.ListServicesResponse.services:type_name -> tenure.client.tenure.v1.Service
-	35, // 58: tenure.client.tenure.v1.SetServicePolicyRequest.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
-	65, // 59: tenure.client.tenure.v1.SetServicePolicyResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	7,  // 60: tenure.client.tenure.v1.SetServicePolicyResponse.outcome:type_name -> tenure.client.tenure.v1.SetServicePolicyResponse.Outcome
-	35, // 61: tenure.client.tenure.v1.SetServicePolicyResponse.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
-	65, // 62: tenure.client.tenure.v1.EndProtectionResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	9,  // 63: tenure.client.tenure.v1.InstanceRecord.registration:type_name -> tenure.client.tenure.v1.Registration
-	0,  // 64: tenure.client.tenure.v1.InstanceRecord.health:type_name -> tenure.client.tenure.v1.Health
-	11, // 65: tenure.client.tenure.v1.InstanceRecord.drain:type_name -> tenure.client.tenure.v1.Drain
-	40, // 66: tenure.client.tenure.v1.InstanceRecord.projections:type_name -> tenure.client.tenure.v1.Projection
-	11, // 67: tenure.client.tenure.v1.InstanceOverrides.drain:type_name -> tenure.client.tenure.v1.Drain
-	10, // 68: tenure.client.tenure.v1.WatchInstancesResponse.SnapshotPart.instances:type_name -> tenure.client.tenure.v1.Instance
-	10, // 69: tenure.client.tenure.v1.WatchInstancesResponse.Delta.upserts:type_name -> tenure.client.tenure.v1.Instance
-	60, // 70: tenure.client.tenure.v1.WatchInstancesResponse.Delta.removals:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Removal
-	6,  // 71: tenure.client.tenure.v1.WatchInstancesResponse.Removal.reason:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Removal.Reason
-	72, // [72:72] is the sub-list for method output_type
-	72, // [72:72] is the sub-list for method input_type
-	72, // [72:72] is the sub-list for extension type_name
-	72, // [72:72] is the sub-list for extension extendee
-	0,  // [0:72] is the sub-list for field type_name
+	22, // 24: tenure.client.tenure.v1.SetHostDrainRequest.condition:type_name -> tenure.client.tenure.v1.HostDrain
+	65, // 25: tenure.client.tenure.v1.SetHostDrainResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	65, // 26: tenure.client.tenure.v1.ListHostDrainsResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	22, // 27: tenure.client.tenure.v1.ListHostDrainsResponse.drains:type_name -> tenure.client.tenure.v1.HostDrain
+	54, // 28: tenure.client.tenure.v1.InstanceSelector.labels:type_name -> tenure.client.tenure.v1.InstanceSelector.LabelsEntry
+	0,  // 29: tenure.client.tenure.v1.InstanceSelector.healths:type_name -> tenure.client.tenure.v1.Health
+	28, // 30: tenure.client.tenure.v1.LookupRequest.services:type_name -> tenure.client.tenure.v1.ServiceRange
+	27, // 31: tenure.client.tenure.v1.LookupRequest.selector:type_name -> tenure.client.tenure.v1.InstanceSelector
+	30, // 32: tenure.client.tenure.v1.LookupRequest.after:type_name -> tenure.client.tenure.v1.InstancePlace
+	65, // 33: tenure.client.tenure.v1.LookupResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	10, // 34: tenure.client.tenure.v1.LookupResponse.instances:type_name -> tenure.client.tenure.v1.Instance
+	30, // 35: tenure.client.tenure.v1.LookupResponse.next:type_name -> tenure.client.tenure.v1.InstancePlace
+	32, // 36: tenure.client.tenure.v1.LookupResponse.protections:type_name -> tenure.client.tenure.v1.ProtectedService
+	41, // 37: tenure.client.tenure.v1.ProtectedService.protection:type_name -> tenure.client.tenure.v1.Protection
+	28, // 38: tenure.client.tenure.v1.WatchInstancesRequest.services:type_name -> tenure.client.tenure.v1.ServiceRange
+	27, // 39: tenure.client.tenure.v1.WatchInstancesRequest.selector:type_name -> tenure.client.tenure.v1.InstanceSelector
+	65, // 40: tenure.client.tenure.v1.WatchInstancesResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	55, // 41: tenure.client.tenure.v1.WatchInstancesResponse.snapshot_part:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.SnapshotPart
+	56, // 42: tenure.client.tenure.v1.WatchInstancesResponse.snapshot_end:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.SnapshotEnd
+	57, // 43: tenure.client.tenure.v1.WatchInstancesResponse.delta:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Delta
+	58, // 44: tenure.client.tenure.v1.WatchInstancesResponse.bookmark:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Bookmark
+	59, // 45: tenure.client.tenure.v1.WatchInstancesResponse.reset:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Reset
+	40, // 46: tenure.client.tenure.v1.ServicePolicy.projections:type_name -> tenure.client.tenure.v1.Projection
+	36, // 47: tenure.client.tenure.v1.ServicePolicy.check:type_name -> tenure.client.tenure.v1.HealthCheck
+	61, // 48: tenure.client.tenure.v1.HealthCheck.headers:type_name -> tenure.client.tenure.v1.HealthCheck.HeadersEntry
+	62, // 49: tenure.client.tenure.v1.HealthCheck.tls:type_name -> tenure.client.tenure.v1.HealthCheck.Tls
+	65, // 50: tenure.client.tenure.v1.InspectChecksResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	39, // 51: tenure.client.tenure.v1.InspectChecksResponse.checks:type_name -> tenure.client.tenure.v1.LatestCheck
+	0,  // 52: tenure.client.tenure.v1.LatestCheck.health:type_name -> tenure.client.tenure.v1.Health
+	63, // 53: tenure.client.tenure.v1.Projection.naming:type_name -> tenure.client.tenure.v1.Projection.Naming
+	64, // 54: tenure.client.tenure.v1.Projection.skydns:type_name -> tenure.client.tenure.v1.Projection.SkyDns
+	35, // 55: tenure.client.tenure.v1.Service.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
+	41, // 56: tenure.client.tenure.v1.Service.protection:type_name -> tenure.client.tenure.v1.Protection
+	65, // 57: tenure.client.tenure.v1.ListServicesResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	42, // 58: tenure.client.tenure.v1.ListServicesResponse.services:type_name -> tenure.client.tenure.v1.Service
+	35, // 59: tenure.client.tenure.v1.SetServicePolicyRequest.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
+	65, // 60: tenure.client.tenure.v1.SetServicePolicyResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	7,  // 61: tenure.client.tenure.v1.SetServicePolicyResponse.outcome:type_name -> tenure.client.tenure.v1.SetServicePolicyResponse.Outcome
+	35, // 62: tenure.client.tenure.v1.SetServicePolicyResponse.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
+	65, // 63: tenure.client.tenure.v1.EndProtectionResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	9,  // 64: tenure.client.tenure.v1.InstanceRecord.registration:type_name -> tenure.client.tenure.v1.Registration
+	0,  // 65: tenure.client.tenure.v1.InstanceRecord.health:type_name -> tenure.client.tenure.v1.Health
+	11, // 66: tenure.client.tenure.v1.InstanceRecord.drain:type_name -> tenure.client.tenure.v1.Drain
+	40, // 67: tenure.client.tenure.v1.InstanceRecord.projections:type_name -> tenure.client.tenure.v1.Projection
+	11, // 68: tenure.client.tenure.v1.InstanceOverrides.drain:type_name -> tenure.client.tenure.v1.Drain
+	10, // 69: tenure.client.tenure.v1.WatchInstancesResponse.SnapshotPart.instances:type_name -> tenure.client.tenure.v1.Instance
+	10, // 70: tenure.client.tenure.v1.WatchInstancesResponse.Delta.upserts:type_name -> tenure.client.tenure.v1.Instance
+	60, // 71: tenure.client.tenure.v1.WatchInstancesResponse.Delta.removals:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Removal
+	6,  // 72: tenure.client.tenure.v1.WatchInstancesResponse.Removal.reason:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Removal.Reason
+	73, // [73:73] is the sub-list for method output_type
+	73, // [73:73] is the sub-list for method input_type
+	73, // [73:73] is the sub-list for extension type_name
+	73, // [73:73] is the sub-list for extension extendee
+	0,  // [0:73] is the sub-list for field type_name
 }
 
 func init() { file_tenure_v1_registry_proto_init() }

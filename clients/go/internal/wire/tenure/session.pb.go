@@ -1202,7 +1202,10 @@ type KillSessionRequest struct {
 	// Name of the operator, shown with the reason; at most 128 bytes.
 	By string `protobuf:"bytes,3,opt,name=by,proto3" json:"by,omitempty"`
 	// Start successors at once, without waiting for the owner or for lock delays.
-	SkipDelay     bool `protobuf:"varint,4,opt,name=skip_delay,json=skipDelay,proto3" json:"skip_delay,omitempty"`
+	SkipDelay bool `protobuf:"varint,4,opt,name=skip_delay,json=skipDelay,proto3" json:"skip_delay,omitempty"`
+	// Kill only if the session holds no other lock and leads no other election when the call starts.
+	// A member of 0.8.0 does not know this field.
+	Condition     *KillSessionRequest_Condition `protobuf:"bytes,5,opt,name=condition,proto3" json:"condition,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1265,14 +1268,23 @@ func (x *KillSessionRequest) GetSkipDelay() bool {
 	return false
 }
 
+func (x *KillSessionRequest) GetCondition() *KillSessionRequest_Condition {
+	if x != nil {
+		return x.Condition
+	}
+	return nil
+}
+
 type KillSessionResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Header *etcd.ResponseHeader   `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
-	// False if it had already ended.
+	// False if it had already ended, or with `changed`.
 	Killed bool `protobuf:"varint,2,opt,name=killed,proto3" json:"killed,omitempty"`
 	// Maximum time in seconds that successors wait for the owner to stop, before any lock delay.
 	// 0: they do not wait.
-	MaxWaitS      int64 `protobuf:"varint,3,opt,name=max_wait_s,json=maxWaitS,proto3" json:"max_wait_s,omitempty"`
+	MaxWaitS int64 `protobuf:"varint,3,opt,name=max_wait_s,json=maxWaitS,proto3" json:"max_wait_s,omitempty"`
+	// The session does not meet `condition`, and continues.
+	Changed       bool `protobuf:"varint,4,opt,name=changed,proto3" json:"changed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1326,6 +1338,66 @@ func (x *KillSessionResponse) GetMaxWaitS() int64 {
 		return x.MaxWaitS
 	}
 	return 0
+}
+
+func (x *KillSessionResponse) GetChanged() bool {
+	if x != nil {
+		return x.Changed
+	}
+	return false
+}
+
+// What an operator has seen the session hold, by name.
+type KillSessionRequest_Condition struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Locks         []string               `protobuf:"bytes,1,rep,name=locks,proto3" json:"locks,omitempty"`
+	Elections     []string               `protobuf:"bytes,2,rep,name=elections,proto3" json:"elections,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KillSessionRequest_Condition) Reset() {
+	*x = KillSessionRequest_Condition{}
+	mi := &file_tenure_v1_session_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KillSessionRequest_Condition) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KillSessionRequest_Condition) ProtoMessage() {}
+
+func (x *KillSessionRequest_Condition) ProtoReflect() protoreflect.Message {
+	mi := &file_tenure_v1_session_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KillSessionRequest_Condition.ProtoReflect.Descriptor instead.
+func (*KillSessionRequest_Condition) Descriptor() ([]byte, []int) {
+	return file_tenure_v1_session_proto_rawDescGZIP(), []int{18, 0}
+}
+
+func (x *KillSessionRequest_Condition) GetLocks() []string {
+	if x != nil {
+		return x.Locks
+	}
+	return nil
+}
+
+func (x *KillSessionRequest_Condition) GetElections() []string {
+	if x != nil {
+		return x.Elections
+	}
+	return nil
 }
 
 var File_tenure_v1_session_proto protoreflect.FileDescriptor
@@ -1421,18 +1493,23 @@ const file_tenure_v1_session_proto_rawDesc = "" +
 	"\x14ListSessionsResponse\x12B\n" +
 	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\x12<\n" +
 	"\bsessions\x18\x02 \x03(\v2 .tenure.client.tenure.v1.SessionR\bsessions\x12\x12\n" +
-	"\x04next\x18\x03 \x01(\x03R\x04next\"u\n" +
+	"\x04next\x18\x03 \x01(\x03R\x04next\"\x8b\x02\n" +
 	"\x12KillSessionRequest\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x03R\asession\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\x12\x0e\n" +
 	"\x02by\x18\x03 \x01(\tR\x02by\x12\x1d\n" +
 	"\n" +
-	"skip_delay\x18\x04 \x01(\bR\tskipDelay\"\x8f\x01\n" +
+	"skip_delay\x18\x04 \x01(\bR\tskipDelay\x12S\n" +
+	"\tcondition\x18\x05 \x01(\v25.tenure.client.tenure.v1.KillSessionRequest.ConditionR\tcondition\x1a?\n" +
+	"\tCondition\x12\x14\n" +
+	"\x05locks\x18\x01 \x03(\tR\x05locks\x12\x1c\n" +
+	"\telections\x18\x02 \x03(\tR\telections\"\xa9\x01\n" +
 	"\x13KillSessionResponse\x12B\n" +
 	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\x12\x16\n" +
 	"\x06killed\x18\x02 \x01(\bR\x06killed\x12\x1c\n" +
 	"\n" +
-	"max_wait_s\x18\x03 \x01(\x03R\bmaxWaitSb\x06proto3"
+	"max_wait_s\x18\x03 \x01(\x03R\bmaxWaitS\x12\x18\n" +
+	"\achanged\x18\x04 \x01(\bR\achangedb\x06proto3"
 
 var (
 	file_tenure_v1_session_proto_rawDescOnce sync.Once
@@ -1447,61 +1524,63 @@ func file_tenure_v1_session_proto_rawDescGZIP() []byte {
 }
 
 var file_tenure_v1_session_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_tenure_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
+var file_tenure_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
 var file_tenure_v1_session_proto_goTypes = []any{
-	(Ended_How)(0),                  // 0: tenure.client.tenure.v1.Ended.How
-	(*Session)(nil),                 // 1: tenure.client.tenure.v1.Session
-	(*Ended)(nil),                   // 2: tenure.client.tenure.v1.Ended
-	(*OpenSessionRequest)(nil),      // 3: tenure.client.tenure.v1.OpenSessionRequest
-	(*OpenSessionResponse)(nil),     // 4: tenure.client.tenure.v1.OpenSessionResponse
-	(*BeatRequest)(nil),             // 5: tenure.client.tenure.v1.BeatRequest
-	(*BeatResponse)(nil),            // 6: tenure.client.tenure.v1.BeatResponse
-	(*Beat)(nil),                    // 7: tenure.client.tenure.v1.Beat
-	(*FollowSessionRequest)(nil),    // 8: tenure.client.tenure.v1.FollowSessionRequest
-	(*FollowSessionResponse)(nil),   // 9: tenure.client.tenure.v1.FollowSessionResponse
-	(*EndAcquisitionsRequest)(nil),  // 10: tenure.client.tenure.v1.EndAcquisitionsRequest
-	(*EndAcquisitionsResponse)(nil), // 11: tenure.client.tenure.v1.EndAcquisitionsResponse
-	(*CloseSessionRequest)(nil),     // 12: tenure.client.tenure.v1.CloseSessionRequest
-	(*CloseSessionResponse)(nil),    // 13: tenure.client.tenure.v1.CloseSessionResponse
-	(*GetSessionRequest)(nil),       // 14: tenure.client.tenure.v1.GetSessionRequest
-	(*GetSessionResponse)(nil),      // 15: tenure.client.tenure.v1.GetSessionResponse
-	(*Belonging)(nil),               // 16: tenure.client.tenure.v1.Belonging
-	(*ListSessionsRequest)(nil),     // 17: tenure.client.tenure.v1.ListSessionsRequest
-	(*ListSessionsResponse)(nil),    // 18: tenure.client.tenure.v1.ListSessionsResponse
-	(*KillSessionRequest)(nil),      // 19: tenure.client.tenure.v1.KillSessionRequest
-	(*KillSessionResponse)(nil),     // 20: tenure.client.tenure.v1.KillSessionResponse
-	nil,                             // 21: tenure.client.tenure.v1.Session.LabelsEntry
-	nil,                             // 22: tenure.client.tenure.v1.OpenSessionRequest.LabelsEntry
-	(*etcd.ResponseHeader)(nil),     // 23: tenure.client.etcdserverpb.ResponseHeader
-	(*SessionReport)(nil),           // 24: tenure.client.tenure.v1.SessionReport
+	(Ended_How)(0),                       // 0: tenure.client.tenure.v1.Ended.How
+	(*Session)(nil),                      // 1: tenure.client.tenure.v1.Session
+	(*Ended)(nil),                        // 2: tenure.client.tenure.v1.Ended
+	(*OpenSessionRequest)(nil),           // 3: tenure.client.tenure.v1.OpenSessionRequest
+	(*OpenSessionResponse)(nil),          // 4: tenure.client.tenure.v1.OpenSessionResponse
+	(*BeatRequest)(nil),                  // 5: tenure.client.tenure.v1.BeatRequest
+	(*BeatResponse)(nil),                 // 6: tenure.client.tenure.v1.BeatResponse
+	(*Beat)(nil),                         // 7: tenure.client.tenure.v1.Beat
+	(*FollowSessionRequest)(nil),         // 8: tenure.client.tenure.v1.FollowSessionRequest
+	(*FollowSessionResponse)(nil),        // 9: tenure.client.tenure.v1.FollowSessionResponse
+	(*EndAcquisitionsRequest)(nil),       // 10: tenure.client.tenure.v1.EndAcquisitionsRequest
+	(*EndAcquisitionsResponse)(nil),      // 11: tenure.client.tenure.v1.EndAcquisitionsResponse
+	(*CloseSessionRequest)(nil),          // 12: tenure.client.tenure.v1.CloseSessionRequest
+	(*CloseSessionResponse)(nil),         // 13: tenure.client.tenure.v1.CloseSessionResponse
+	(*GetSessionRequest)(nil),            // 14: tenure.client.tenure.v1.GetSessionRequest
+	(*GetSessionResponse)(nil),           // 15: tenure.client.tenure.v1.GetSessionResponse
+	(*Belonging)(nil),                    // 16: tenure.client.tenure.v1.Belonging
+	(*ListSessionsRequest)(nil),          // 17: tenure.client.tenure.v1.ListSessionsRequest
+	(*ListSessionsResponse)(nil),         // 18: tenure.client.tenure.v1.ListSessionsResponse
+	(*KillSessionRequest)(nil),           // 19: tenure.client.tenure.v1.KillSessionRequest
+	(*KillSessionResponse)(nil),          // 20: tenure.client.tenure.v1.KillSessionResponse
+	nil,                                  // 21: tenure.client.tenure.v1.Session.LabelsEntry
+	nil,                                  // 22: tenure.client.tenure.v1.OpenSessionRequest.LabelsEntry
+	(*KillSessionRequest_Condition)(nil), // 23: tenure.client.tenure.v1.KillSessionRequest.Condition
+	(*etcd.ResponseHeader)(nil),          // 24: tenure.client.etcdserverpb.ResponseHeader
+	(*SessionReport)(nil),                // 25: tenure.client.tenure.v1.SessionReport
 }
 var file_tenure_v1_session_proto_depIdxs = []int32{
 	21, // 0: tenure.client.tenure.v1.Session.labels:type_name -> tenure.client.tenure.v1.Session.LabelsEntry
 	0,  // 1: tenure.client.tenure.v1.Ended.how:type_name -> tenure.client.tenure.v1.Ended.How
 	22, // 2: tenure.client.tenure.v1.OpenSessionRequest.labels:type_name -> tenure.client.tenure.v1.OpenSessionRequest.LabelsEntry
-	23, // 3: tenure.client.tenure.v1.OpenSessionResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	24, // 3: tenure.client.tenure.v1.OpenSessionResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	1,  // 4: tenure.client.tenure.v1.OpenSessionResponse.session:type_name -> tenure.client.tenure.v1.Session
-	23, // 5: tenure.client.tenure.v1.BeatResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	24, // 5: tenure.client.tenure.v1.BeatResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	7,  // 6: tenure.client.tenure.v1.BeatResponse.beats:type_name -> tenure.client.tenure.v1.Beat
 	2,  // 7: tenure.client.tenure.v1.Beat.ended:type_name -> tenure.client.tenure.v1.Ended
-	24, // 8: tenure.client.tenure.v1.Beat.report:type_name -> tenure.client.tenure.v1.SessionReport
-	23, // 9: tenure.client.tenure.v1.FollowSessionResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	24, // 10: tenure.client.tenure.v1.FollowSessionResponse.report:type_name -> tenure.client.tenure.v1.SessionReport
+	25, // 8: tenure.client.tenure.v1.Beat.report:type_name -> tenure.client.tenure.v1.SessionReport
+	24, // 9: tenure.client.tenure.v1.FollowSessionResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	25, // 10: tenure.client.tenure.v1.FollowSessionResponse.report:type_name -> tenure.client.tenure.v1.SessionReport
 	2,  // 11: tenure.client.tenure.v1.FollowSessionResponse.ended:type_name -> tenure.client.tenure.v1.Ended
-	23, // 12: tenure.client.tenure.v1.EndAcquisitionsResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	23, // 13: tenure.client.tenure.v1.CloseSessionResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	23, // 14: tenure.client.tenure.v1.GetSessionResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	24, // 12: tenure.client.tenure.v1.EndAcquisitionsResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	24, // 13: tenure.client.tenure.v1.CloseSessionResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	24, // 14: tenure.client.tenure.v1.GetSessionResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	1,  // 15: tenure.client.tenure.v1.GetSessionResponse.session:type_name -> tenure.client.tenure.v1.Session
 	16, // 16: tenure.client.tenure.v1.GetSessionResponse.belongings:type_name -> tenure.client.tenure.v1.Belonging
 	2,  // 17: tenure.client.tenure.v1.GetSessionResponse.ended:type_name -> tenure.client.tenure.v1.Ended
-	23, // 18: tenure.client.tenure.v1.ListSessionsResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	24, // 18: tenure.client.tenure.v1.ListSessionsResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	1,  // 19: tenure.client.tenure.v1.ListSessionsResponse.sessions:type_name -> tenure.client.tenure.v1.Session
-	23, // 20: tenure.client.tenure.v1.KillSessionResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	21, // [21:21] is the sub-list for method output_type
-	21, // [21:21] is the sub-list for method input_type
-	21, // [21:21] is the sub-list for extension type_name
-	21, // [21:21] is the sub-list for extension extendee
-	0,  // [0:21] is the sub-list for field type_name
+	23, // 20: tenure.client.tenure.v1.KillSessionRequest.condition:type_name -> tenure.client.tenure.v1.KillSessionRequest.Condition
+	24, // 21: tenure.client.tenure.v1.KillSessionResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	22, // [22:22] is the sub-list for method output_type
+	22, // [22:22] is the sub-list for method input_type
+	22, // [22:22] is the sub-list for extension type_name
+	22, // [22:22] is the sub-list for extension extendee
+	0,  // [0:22] is the sub-list for field type_name
 }
 
 func init() { file_tenure_v1_session_proto_init() }
@@ -1516,7 +1595,7 @@ func file_tenure_v1_session_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tenure_v1_session_proto_rawDesc), len(file_tenure_v1_session_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   22,
+			NumMessages:   23,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -158,7 +158,10 @@ fn describe_blocker(state: &InspectLockResponse) -> Vec<String> {
     }
     match state.lock.as_ref().and_then(|lock| lock.delay.as_ref()) {
         Some(delay) => vec![
-            format!("lock delay active: holder {} was lost", delay.lost_owner_id),
+            match delay.lost_owner_id.as_str() {
+                "" => "lock delay active".to_owned(),
+                id => format!("lock delay active: holder {id} was lost"),
+            },
             format!("free in {}", duration::format_seconds(delay.remaining_s)),
         ],
         None => vec!["the lock is being granted to the next waiter".to_owned()],
