@@ -17,7 +17,7 @@ if [ -n "${CONSOLE_PICTURES:-}" ]; then
   exit
 fi
 alone node --test --test-concurrency=1 server/tests/console/{secured,users}.mjs
-for tests in test actions values states outages; do
+for tests in test actions conditions requests values states knowledge outages; do
   TENURE_CONSOLE=full TENURE_CHECK_NETWORKS=127.0.0.1/32 alone clients/conformance/cluster.py run "$programs/tenured" \
     node --test "server/tests/console/$tests.mjs"
 done

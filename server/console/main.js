@@ -5,30 +5,32 @@ import { Cluster, Failure } from "./lib/cluster.js";
 import { draw, h } from "./lib/dom.js";
 import { Drafts } from "./lib/drafts.js";
 import { draftReminder } from "./lib/editor.js";
-import { sleep } from "./lib/follow.js";
+import { reload, sleep } from "./lib/follow.js";
 import { frame } from "./lib/frame.js";
 import { healthOf, outage } from "./lib/health.js";
 import { handleShortcut, keepingFocus } from "./lib/keyboard.js";
-import { empty, link, listed, time, unbroken } from "./lib/parts.js";
+import { legible, parsed } from "./lib/keys.js";
+import { setOutdated } from "./lib/loaded.js";
+import { link, listed, time, unbroken } from "./lib/parts.js";
 import { Permissions } from "./lib/permissions.js";
-import { followProblems, forgetProblems, problemsOf } from "./lib/problems.js";
+import { followProblems, forgetProblems, observeProblems, problemsOf } from "./lib/problems.js";
+import { place } from "./lib/query.js";
 import { SearchField } from "./lib/search.js";
+import { Task } from "./lib/task.js";
 import { messageOf, setClock, stopClock } from "./lib/text.js";
 import { access } from "./pages/access.js";
 import { election, elections } from "./pages/elections.js";
-import { find, loadResults, search } from "./pages/find.js";
+import { loadResults, search } from "./pages/find.js";
 import { host, hosts } from "./pages/hosts.js";
 import { problemRow } from "./pages/issues.js";
 import { jobs } from "./pages/jobs.js";
 import { keys } from "./pages/keys.js";
-import { job, lock, locks } from "./pages/locks.js";
+import { lock, locks } from "./pages/locks.js";
 import { denied, loginForm } from "./pages/login.js";
 import { members } from "./pages/members.js";
 import { overview } from "./pages/overview.js";
 import { service, services } from "./pages/services.js";
 import { session, sessions } from "./pages/sessions.js";
-
-/** @typedef {import("./lib/dom.js").Child} Child */
 
 /**
  * What pages work with.
@@ -38,25 +40,26 @@ import { session, sessions } from "./pages/sessions.js";
  * @property {Actions} actions
  * @property {Permissions} permissions
  * @property {Drafts} drafts
- * @property {URLSearchParams} query of the address
- * @property {() => import("./lib/health.js").Health | undefined} health undefined before the first response
+ * @property {() => Health | undefined} health undefined before the first response
  * @property {() => void} redraw draws at once, after something that the reader did
- * @property {() => void} changed draws soon, after something that the cluster told
  * @property {() => void} refresh loads the page's data again at once
  */
 
 /**
- * A page: `follow` loads what it shows and keeps it up to date until the signal, or until a call fails.
+ * A page. Its `view` is called only with what its `load` has returned.
  *
+ * @template T
  * @typedef {object} Page
  * @property {string} title
  * @property {Child} [path] links to the pages above it
  * @property {boolean} [worksWithoutLeader]
- * @property {(signal: AbortSignal) => Promise<void>} follow
- * @property {() => Child} view
+ * @property {object[]} [watches] ranges of keys whose changes cause a load
+ * @property {number} [every] milliseconds between two loads without such a change
+ * @property {(signal: AbortSignal) => Promise<T>} load
+ * @property {(data: T) => Child} view
  */
 
-/** @typedef {(context: Context, name: string) => Page} Opener */
+/** @typedef {(context: Context, name: string) => Page<any>} Opener */
 
 /** @type {Map<string, {title?: string, all: Opener, one?: Opener, stored?: string}>} `stored`: the folder of its internal keys */
 const PAGES = new Map([
@@ -65,7 +68,7 @@ const PAGES = new Map([
   ["hosts", { title: "Hosts", all: hosts, one: host }],
   ["elections", { title: "Elections", all: elections, one: election, stored: "election" }],
   ["locks", { title: "Locks", all: locks, one: lock, stored: "lock" }],
-  ["jobs", { title: "Jobs", all: jobs, one: job }],
+  ["jobs", { title: "Jobs", all: jobs, one: (own, name) => lock(own, name, true) }],
   ["sessions", { title: "Sessions", all: sessions, one: session, stored: "session" }],
   ["keys", { title: "Keys", all: keys, one: keys }],
   ["members", { title: "Members", all: members }],
@@ -84,20 +87,23 @@ const STATUS_PAUSE = 2_000;
 const root = /** @type {HTMLElement} */ (document.getElementById("console"));
 // The API is beside `/ui/`, also below a proxy's path prefix.
 const cluster = new Cluster(new URL("..", location.href).href.replace(/\/$/u, ""));
-const actions = new Actions(redraw);
+const actions = new Actions(cluster, redraw, load);
+const login = new Task({ cluster, redraw });
 const permissions = new Permissions();
 const drafts = new Drafts(cluster);
-const searchField = new SearchField(redraw, async (signal) => (await loadResults(context, signal)).results);
+const searchField = new SearchField(redraw, (signal) => loadResults(context, signal));
 
 /** @type {Context} */
 let context;
 /** The address at which the page was opened. Its filters change the current one. */
 let openedAt = "";
-/** @type {Page} */
-let page = { title: "", follow: async () => {}, view: () => undefined };
+/** @type {Page<any>} */
+let page;
+/** @type {unknown} what the page has loaded */
+let data;
 /** @type {"loading" | "loaded" | "denied" | "login"} */
 let phase = "loading";
-/** @type {import("./lib/health.js").Health | undefined} */
+/** @type {Health | undefined} */
 let health;
 /** Whether a member has answered since the tab became visible. */
 let isContacted = false;
@@ -124,16 +130,23 @@ function redraw() {
 
   isOld ||= Boolean(silence || trouble) || cluster.isLeaderless;
   stopClock(isOld && phase === "loaded" ? confirmedAt : undefined);
-  actions.isAllowed = settings.actions && !isOld;
+  setOutdated(isOld);
+  actions.beginDrawing(settings.actions && !isOld);
 
   const pages = [...PAGES].flatMap(([name, { title }]) => (title ? [{ name, title }] : []));
-  const main = [banners(), phase === "login" ? loginForm(cluster, loginReason, restart, redraw) : content()];
+  const main = [banners(), phase === "login" ? loginForm(cluster, login, loginReason, restart) : content()];
   const about = { pages, current: place().kind, health, isSilent: silence !== "", user: cluster.user, logout: cluster.hasLogin && logout, search: searchField.view() };
   keepingFocus(() => draw(root, frame(about, main)));
   document.title = `${cluster.isLeaderless ? "No leader – " : ""}${phase === "login" ? "Log in" : page.title} – Tenure`;
 }
 
-function changed() {
+/** @param {AbortSignal} signal */
+async function load(signal) {
+  const opened = page;
+  const loaded = await opened.load(signal);
+  if (signal.aborted || page !== opened || phase === "login") return;
+
+  data = loaded;
   const isFirst = phase !== "loaded";
   phase = "loaded";
   trouble = "";
@@ -168,14 +181,14 @@ function content() {
   const { title, one } = PAGES.get(kind) ?? {};
   const path = page.path ?? (name && one && h("a", { href: `#/${kind}` }, title));
   const problems = problemsOf(kind.slice(0, -1), name).map((problem) => problemRow(context, problem));
+  const body = phase === "loaded" ? page.view(data) : phase === "denied" ? denied(cluster, kind, name, Boolean(one)) : waiting();
   return [
-    draftReminder(drafts, kind === "keys" ? name : undefined),
+    draftReminder(drafts, kind === "keys" ? legible(parsed(name)) : undefined),
     path && h("nav", { key: "path", class: "path", "aria-label": "Path" }, path),
     h("h1", {}, unbroken(page.title)),
     actions.outcome(),
     problems.length > 0 && h("ul", { key: "problems", class: "card rows issues" }, problems),
-    !permissions.isRoot && kind !== "members" && h("p", { key: "partial", class: "quiet" }, `Partial view: only what ${cluster.user} may read is included.`),
-    h("div", { key: `page ${openedAt}`, class: isFrozen() && "frozen" }, phase === "loaded" ? page.view() : phase === "denied" ? denied(cluster, kind, name, Boolean(one)) : waiting()),
+    h("div", { key: `page ${openedAt}`, class: isFrozen() && "frozen" }, body),
     settings.hint && h("footer", {}, settings.hint),
   ];
 }
@@ -184,36 +197,18 @@ function content() {
 function waiting() {
   if (!cluster.isLeaderless || page.worksWithoutLeader) return !trouble && !silence && h("p", { class: "quiet" }, "Loading…");
   const { stored } = PAGES.get(place().kind) ?? {};
-  const keysLink = stored && [" Until then, you can read ", link("keys", `/_tenure/${stored}/`, "its stored keys"), "."];
-  return empty("This page needs a leader, and appears as soon as there is one.", keysLink);
-}
-
-/** Returns the parts of the address: a kind of page, a name, and a query. */
-function place() {
-  const [, kind = "", text = "", query = ""] = /^#?\/?([^/?]*)\/?([^?]*)\??(.*)$/su.exec(location.hash) ?? [];
-  let name = text;
-  try {
-    name = decodeURIComponent(text);
-  } catch {
-    // Somebody has typed a `%` into the address.
-  }
-  return { kind, name, query: new URLSearchParams(query) };
+  const keysLink = stored && !cluster.isWaiting && [" Until then, you can read ", link("keys", `/_tenure/${stored}/`, "its stored keys"), "."];
+  return h("p", {}, "This page needs a leader, and appears as soon as there is one.", keysLink);
 }
 
 /** Opens the page that the address names, and follows it until another one is opened. */
 function open() {
-  const { kind, name, query } = place();
-  const { all, one } = PAGES.get(kind) ?? { all: find };
-  context = {
-    ...{ cluster, actions, permissions, drafts, query, redraw, refresh },
-    health: () => health,
-    changed: () => {
-      if (page === opened && phase !== "login") changed();
-    },
-  };
-  const opened = name && one ? one(context, name) : all(context, name);
+  const { kind, name } = place();
+  const { all, one } = PAGES.get(kind) ?? {};
+  context = { cluster, actions, permissions, drafts, redraw, refresh, health: () => health };
+  page = name && one ? one(context, name) : all ? all(context, name) : search(context, name, true);
 
-  page = opened;
+  observeProblems([]);
   openedAt = location.hash;
   if (phase !== "login") phase = "loading";
   refresh();
@@ -260,7 +255,7 @@ function reopen(next) {
 /**
  * Follows the member's statement of who the user is and what it may do.
  *
- * @param {{user?: string, permissions?: import("./lib/permissions.js").Permission[], operator?: boolean, refusal?: string}} caller
+ * @param {{user?: string, permissions?: Permission[], operator?: boolean, refusal?: string}} caller
  */
 function identify(caller) {
   const { user = "", refusal } = caller;
@@ -290,7 +285,7 @@ async function follow(end) {
     try {
       await followProblems(cluster, signal);
       if (cluster.isLeaderless && !page.worksWithoutLeader) return redraw();
-      await page.follow(signal);
+      await reload(cluster, signal, page.watches ?? [], () => load(signal), page.every);
     } catch (error) {
       if (end.aborted) return;
       const kind = error instanceof Failure ? error.kind : "refused";
@@ -327,10 +322,11 @@ async function followStatus(signal) {
       if (!status) throw new Error("it serves no console");
       settings = latest;
       cluster.know(latest.members);
-      if (latest.caller) identify(latest.caller);
+      // A member that waits may not know its users yet.
+      if (latest.caller && status.waiting === undefined) identify(latest.caller);
       if (cluster.needsReload && !actions.isOpen && !drafts.hasUnsaved) return location.reload();
 
-      if (!status.leader && (await moveToLedMember(signal))) {
+      if (!healthOf(status).isLed && (await moveToLedMember(signal))) {
         refresh();
         continue;
       }
@@ -341,6 +337,7 @@ async function followStatus(signal) {
       const isLeaderless = !health.isLed;
       const needsRestart = !isContacted || silence !== "" || isLeaderless !== cluster.isLeaderless;
       cluster.isLeaderless = isLeaderless;
+      cluster.isWaiting = health.waiting !== undefined;
       isContacted = true;
       silence = "";
       if (needsRestart) refresh();
@@ -364,7 +361,7 @@ async function moveToLedMember(signal) {
   const limit = AbortSignal.any([signal, AbortSignal.timeout(STATUS_PAUSE)]);
   const others = cluster.others;
   const statuses = await Promise.all(others.map((address) => cluster.document("status", limit, address).catch(() => undefined)));
-  const led = others.find((_, index) => statuses[index]?.leader);
+  const led = others.find((_, index) => statuses[index] && healthOf(statuses[index]).isLed);
   if (led) cluster.moveTo(led);
   return led !== undefined;
 }

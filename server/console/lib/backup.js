@@ -12,23 +12,22 @@ const CHECKSUM_BYTES = 32;
 /**
  * Saves a backup as a file, and returns the outcome in words. Throws if it is incomplete.
  *
- * @param {import("./cluster.js").Cluster} cluster
- * @param {(text: string) => void} onProgress
+ * @param {Requests} requests
  * @returns {Promise<string>}
  */
-export async function downloadBackup(cluster, onProgress) {
+export async function downloadBackup({ stream, tell }) {
   /** @type {Blob[]} */
   const pieces = [];
   let length = 0;
   let isConfirmed = false;
-  const messages = cluster.stream("/v3/maintenance/snapshot", [{}], undefined, (headers) => {
+  const messages = stream("/v3/maintenance/snapshot", {}, (headers) => {
     isConfirmed = headers.get("tenure-freshness") === "confirmed";
   });
   for await (const { blob, remaining_bytes } of messages) {
     const piece = new Blob([/** @type {Uint8Array<ArrayBuffer>} */ (bytes(blob))]);
     length += piece.size;
     pieces.push(piece);
-    onProgress(`${size(length)} downloaded, ${size(remaining_bytes)} remaining`);
+    tell(`${size(length)} downloaded, ${size(remaining_bytes)} remaining`);
   }
   if (pieces.at(-1)?.size !== CHECKSUM_BYTES || length % ALIGNMENT !== CHECKSUM_BYTES) throw new Error("the download ended before its checksum");
 

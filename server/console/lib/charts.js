@@ -3,9 +3,6 @@
 import { h } from "./dom.js";
 import { clock } from "./text.js";
 
-/** @typedef {import("./dom.js").Child} Child */
-/** @typedef {import("./parts.js").Kind} Kind */
-
 /** Size of a line chart in its own units; the style sheet stretches it. */
 const WIDTH = 300;
 const HEIGHT = 60;

@@ -6,6 +6,14 @@ import { recall, remember } from "./storage.js";
 const PATIENCE = 10_000;
 const DOCUMENT_PATIENCE = 6_000;
 
+/**
+ * @typedef {object} Options
+ * @property {string} [address] a member other than the one that is asked
+ * @property {boolean} [isStrict] the member refuses fields that it does not know
+ * @property {number} [silenceMax] milliseconds without a message after which a stream fails
+ * @property {(headers: Headers) => void} [onStart] receives the headers of a stream
+ */
+
 /** A call that failed. */
 export class Failure extends Error {
   /**
@@ -25,6 +33,8 @@ export class Failure extends Error {
 export class Cluster {
   /** Whether the asked member has no leader, so that only serializable reads can succeed. */
   isLeaderless = false;
+  /** Whether the asked member waits at its start, and serves only the console's own documents. */
+  isWaiting = false;
   /** Whether the page came from a member's own address, not through a proxy or a tunnel. */
   isDirect = false;
   /** The user that the member has identified by its login or certificate; empty if there is none. */
@@ -100,10 +110,11 @@ export class Cluster {
   /**
    * @param {string} name
    * @param {string} password
+   * @param {AbortSignal} signal
    */
-  async login(name, password) {
+  async login(name, password, signal) {
     this.forgetLogin();
-    this.#token = (await this.call("/v3/auth/authenticate", { name, password })).token;
+    this.#token = (await this.call("/v3/auth/authenticate", { name, password }, signal)).token;
     this.user = name;
     remember("token", this.#token);
   }
@@ -127,12 +138,12 @@ export class Cluster {
    * @param {string} path
    * @param {object} [body]
    * @param {AbortSignal} [signal]
-   * @param {string} [address] a member other than the one that is asked
+   * @param {Options} [options]
    * @returns {Promise<any>}
    */
-  async call(path, body = {}, signal = undefined, address = this.address) {
+  async call(path, body = {}, signal = undefined, options = {}) {
     const limit = AbortSignal.timeout(PATIENCE);
-    return json(await this.#send(`${address}${path}`, [body], signal ? AbortSignal.any([signal, limit]) : limit));
+    return json(await this.#send(path, [body], signal ? AbortSignal.any([signal, limit]) : limit, options));
   }
 
   /**
@@ -167,19 +178,24 @@ export class Cluster {
    *
    * @param {string} path
    * @param {object[]} bodies the request's messages
-   * @param {AbortSignal} [signal] ends the stream
-   * @param {(headers: Headers) => void} [onStart]
+   * @param {AbortSignal} signal ends the stream
+   * @param {Options} [options]
    * @returns {AsyncGenerator<any, void, void>}
    */
-  async *stream(path, bodies, signal, onStart) {
-    const response = await this.#send(`${this.address}${path}`, bodies, signal);
-    onStart?.(response.headers);
-    const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader();
-    let rest = "";
+  async *stream(path, bodies, signal, options = {}) {
+    const end = new AbortController();
+    const startTimer = () => options.silenceMax && setTimeout(() => end.abort(new Error("silent")), options.silenceMax);
+    let timer = startTimer();
     try {
-      while (reader) {
+      const response = await this.#send(path, bodies, AbortSignal.any([signal, end.signal]), options);
+      options.onStart?.(response.headers);
+      const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader();
+      for (let rest = ""; reader; ) {
         const { done, value } = await reader.read().catch(rethrowAsAway);
         if (done) break;
+        clearTimeout(timer);
+        timer = startTimer();
+
         const lines = (rest + value).split("\n");
         rest = lines.pop() ?? "";
         for (const line of lines) {
@@ -189,8 +205,9 @@ export class Cluster {
         }
       }
     } finally {
+      clearTimeout(timer);
       // A browser has only six connections to a member.
-      reader?.cancel().catch(() => {});
+      end.abort();
     }
   }
 
@@ -201,15 +218,17 @@ export class Cluster {
   }
 
   /**
-   * @param {string} address
+   * @param {string} path
    * @param {object[]} bodies
-   * @param {AbortSignal} [signal]
+   * @param {AbortSignal} signal
+   * @param {Options} options
    * @returns {Promise<Response>}
    */
-  async #send(address, bodies, signal) {
-    const headers = { "content-type": "application/json", prefer: "handling=lenient", ...this.#credentials() };
+  async #send(path, bodies, signal, { address = this.address, isStrict }) {
+    if (this.isWaiting) throw new Failure("the member does not serve clients yet", "refused");
+    const headers = { "content-type": "application/json", prefer: `handling=${isStrict ? "strict" : "lenient"}`, ...this.#credentials() };
     const body = bodies.map((message) => JSON.stringify(message)).join("\n");
-    const response = await fetch(address, { method: "POST", headers, body, signal }).catch(rethrowAsAway);
+    const response = await fetch(`${address}${path}`, { method: "POST", headers, body, signal }).catch(rethrowAsAway);
     if (!response.ok) throw await failureOf(response);
     return response;
   }
@@ -265,5 +284,6 @@ const PERMISSION_DENIED = 7;
  */
 function refusal({ code, message = "the request failed without an error message", "tenure-retry": retry, "tenure-executed": executed }) {
   const kind = retry === "login" ? "login" : code === PERMISSION_DENIED ? "denied" : retry === "never" || retry === "here" ? "refused" : "away";
-  return new Failure(message.replace(/^(etcdserver|tenure): /u, ""), kind, executed !== "no");
+  const text = message.replace(/^(etcdserver|tenure): /u, "").replace(/^unknown fields: /u, "the member runs an older version, which does not know ");
+  return new Failure(text, kind, executed !== "no");
 }

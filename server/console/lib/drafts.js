@@ -9,17 +9,18 @@ import { recall, remember } from "./storage.js";
  * @property {string} [newKey] the name that was typed for a new key
  * @property {string} revision of the version that is being edited; "0" for a new key
  * @property {string} original that version's value in base64
- * @property {string} text
- * @property {import("./editable.js").Editable} [format] gives `text` its bytes, instead of `original`
+ * @property {string} exact the edited value, as in `Editable`
+ * @property {boolean} isEscaped
+ * @property {string} [ending] of the first line that is added to a value without any
  * @property {boolean} isDirty whether anything was typed
  */
 
 export class Drafts {
   /** @type {Draft[]} */
-  #all = recall("drafts") ?? [];
+  #all = recall("edits") ?? [];
   #cluster;
 
-  /** @param {import("./cluster.js").Cluster} cluster */
+  /** @param {Cluster} cluster */
   constructor(cluster) {
     this.#cluster = cluster;
   }
@@ -45,12 +46,12 @@ export class Drafts {
    */
   change(draft, change) {
     Object.assign(draft, change, { isDirty: true });
-    remember("drafts", this.#all);
+    remember("edits", this.#all);
   }
 
   /** @param {(draft: Draft) => boolean} isDiscarded */
   discard(isDiscarded) {
     this.#all = this.#all.filter((draft) => !isDiscarded(draft));
-    remember("drafts", this.#all);
+    remember("edits", this.#all);
   }
 }

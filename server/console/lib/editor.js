@@ -1,36 +1,27 @@
 /** The form that edits a key or creates one. It writes only over the version that its user has seen. */
 
-import { failureOfChange } from "./actions.js";
 import { difference } from "./difference.js";
 import { h } from "./dom.js";
-import { editable, restored } from "./editable.js";
+import { around, displayed, editable, edited, restored } from "./editable.js";
 import { bytes, encode, legible, parsed } from "./keys.js";
 import { link } from "./parts.js";
-
-/** @typedef {import("./dom.js").Child} Child */
-/** @typedef {import("./drafts.js").Draft} Draft */
-/** @typedef {import("../main.js").Context} Context */
+import { Task, failureOfChange } from "./task.js";
+import { messageOf } from "./text.js";
 
 /** Unchanged lines that are shown around a change. */
 const CONTEXT_LINES = 3;
 
-/** @type {Record<string, import("./editable.js").Editable>} the formats that a new key can be given */
-const FORMATS = {
-  "Text with LF": { text: "", endings: ["\n"], hasBom: false, isEscaped: false },
-  "Text with CRLF": { text: "", endings: ["\r\n"], hasBom: false, isEscaped: false },
-  "Bytes as \\xNN": { text: "", endings: ["\n"], hasBom: false, isEscaped: true },
-};
+const FORMATS = { "\n": "Text with LF", "\r\n": "Text with CRLF", bytes: "Bytes as \\xNN", mixed: "Text with mixed line endings" };
 
 export class Editor {
   #context;
   #page;
   #isNew;
-  #isBusy = false;
-  #failure = "";
+  #task;
   /** @type {{revision: string, changes: Child} | undefined} the version that made the last save fail; "0": deleted */
   #conflict;
-  /** @type {{original: string, result: import("./editable.js").Editable} | undefined} */
-  #decoded;
+  /** Where the selection started before the latest input. */
+  #inputStart = 0;
 
   /**
    * @param {Context} context
@@ -41,6 +32,7 @@ export class Editor {
     this.#context = context;
     this.#page = page;
     this.#isNew = isNew;
+    this.#task = new Task(context);
   }
 
   get draft() {
@@ -57,8 +49,7 @@ export class Editor {
     const { actions, drafts } = this.#context;
     const onclick = () => {
       const { mod_revision: revision = "0", value: original = "" } = record ?? {};
-      const newKey = this.#isNew ? this.#page : undefined;
-      drafts.begin({ page: this.#page, newKey, revision, original, text: editable(bytes(original)).text });
+      drafts.begin({ page: this.#page, newKey: this.#isNew ? this.#page : undefined, revision, original, ...editable(bytes(original)) });
       actions.close();
       /** @type {HTMLElement | null} */ (document.querySelector(".editor :is(input, textarea)"))?.focus();
     };
@@ -70,91 +61,129 @@ export class Editor {
     const draft = this.draft;
     if (!draft) return undefined;
 
-    const typed = (/** @type {"text" | "newKey"} */ field) => (/** @type {Event} */ event) =>
-      this.#context.drafts.change(draft, { [field]: /** @type {HTMLInputElement} */ (event.currentTarget).value });
+    const { actions, permissions } = this.#context;
+    const isPermitted = draft.newKey === this.#page || permissions.allow("WRITE", { key: encode(parsed(draft.newKey ?? draft.page)) });
+    const canSave = actions.isAllowed && isPermitted;
     const onsubmit = (/** @type {SubmitEvent} */ event) => {
       event.preventDefault();
-      void this.#save(draft, draft.revision);
+      if (canSave) this.#save(draft, draft.revision);
     };
-    // A text area turns pasted line endings into `\n`.
-    const onpaste = (/** @type {ClipboardEvent} */ event) => {
-      const pasted = event.clipboardData?.getData("text/plain") ?? "";
-      if (this.#isNew && pasted.includes("\r")) this.#reformat(draft, { format: { ...editable(new TextEncoder().encode(pasted)), isEscaped: this.#format(draft).isEscaped } });
-    };
-    const { isAllowed } = this.#context.actions;
+    const rename = (/** @type {Event} */ event) => this.#change(draft, { newKey: /** @type {HTMLInputElement} */ (event.currentTarget).value });
     const overwrite = (/** @type {string} */ revision) =>
-      h("button", { type: "button", class: "destructive", "aria-disabled": String(this.#isBusy), onclick: () => this.#save(draft, revision) }, revision === "0" ? "Create it again" : `Overwrite revision ${revision}`);
-    const field = { spellcheck: "false", autocomplete: "off", autocapitalize: "off", readonly: this.#isBusy };
+      h("button", { type: "button", class: "destructive", onclick: () => this.#save(draft, revision) }, revision === "0" ? "Create it again" : `Overwrite revision ${revision}`);
+    const discard = h("button", { key: "cancel", type: "button", "data-cancels": true, onclick: () => this.#discard(draft) }, "Discard");
+
+    const field = { spellcheck: "false", autocomplete: "off", autocapitalize: "off", readonly: this.#task.isBusy };
+    const handlers = {
+      onbeforeinput: (/** @type {Event} */ event) => void (this.#inputStart = /** @type {HTMLTextAreaElement} */ (event.currentTarget).selectionStart),
+      oninput: (/** @type {InputEvent} */ event) => this.#type(draft, event),
+      onpaste: (/** @type {ClipboardEvent} */ event) => this.#paste(draft, event, event.clipboardData),
+      ondrop: (/** @type {DragEvent} */ event) => this.#paste(draft, event, event.dataTransfer),
+    };
     return h(
       "form",
       { key: `editor ${this.#isNew}`, class: "action editor", onsubmit },
-      this.#isNew && h("label", { key: "key" }, "Key", h("input", { ...field, name: "name", required: true, value: draft.newKey, oninput: typed("newKey") })),
-      h("label", { key: "value" }, "Value", h("textarea", { ...field, name: "value", rows: this.#isNew ? 8 : 16, value: draft.text, oninput: typed("text"), onpaste })),
-      this.#isNew && this.#formatFields(draft),
+      this.#isNew && h("label", { key: "key" }, "Key", h("input", { ...field, name: "name", required: true, value: draft.newKey, oninput: rename })),
+      h("label", { key: "value" }, "Value", h("textarea", { ...field, ...handlers, name: "value", rows: this.#isNew ? 8 : 16, value: displayed(draft.exact) })),
+      this.#formatFields(draft),
       h("p", { class: "quiet" }, this.#hint(draft)),
-      this.#failure && h("p", { key: "failure", role: "alert", class: "failed" }, this.#failure),
+      !isPermitted && h("p", { key: "denied", class: "banner" }, "You do not have permission to write this key."),
       this.#conflict?.changes,
-      isAllowed && h("button", { key: "save", class: "primary", "aria-disabled": String(this.#isBusy) }, this.#isBusy ? "Saving…" : "Save"),
-      isAllowed && this.#conflict && overwrite(this.#conflict.revision),
-      h("button", { key: "discard", type: "button", "data-cancels": true, onclick: () => this.#discard(draft) }, "Discard"),
+      this.#task.view(canSave && "Save", { class: "primary" }, [canSave && this.#conflict && overwrite(this.#conflict.revision), discard]),
     );
   }
 
   /**
-   * Returns the fields that choose a new key's format, or load its value from a file.
+   * Returns the fields that convert the value to a format, or load it from a file.
    *
    * @param {Draft} draft
    * @returns {Child}
    */
   #formatFields(draft) {
-    const { endings, isEscaped } = this.#format(draft);
-    const [chosen] = Object.entries(FORMATS).find(([, one]) => (isEscaped ? one.isEscaped : !one.isEscaped && endings.every((ending) => ending === one.endings[0]))) ?? [];
-    const options = [chosen ? [] : "Text with its own line endings", Object.keys(FORMATS)].flat().map((name, index) => h("option", { selected: chosen ? name === chosen : index === 0 }, name));
-    const choose = (/** @type {Event} */ event) => this.#reformat(draft, { format: FORMATS[/** @type {HTMLSelectElement} */ (event.currentTarget).value] });
+    const [ending = draft.ending ?? "\n", other] = new Set(draft.exact.match(/\r?\n/gu));
+    const format = draft.isEscaped ? "bytes" : other ? "mixed" : ending;
+    const options = Object.entries(FORMATS).map(([value, name]) => h("option", { value, selected: value === format, hidden: value === "mixed" }, name));
+
+    const convert = (/** @type {Event} */ event) => {
+      const { value: chosen } = /** @type {HTMLSelectElement} */ (event.currentTarget);
+      try {
+        const { exact, isEscaped } = editable(restored(draft), chosen === "bytes");
+        if (isEscaped && chosen !== "bytes") throw new Error("The value has bytes that a text cannot hold.");
+        this.#task.failure = "";
+        this.#change(draft, isEscaped ? { exact, isEscaped } : { exact: exact.replace(/\r?\n/gu, chosen), isEscaped, ending: chosen });
+      } catch (error) {
+        this.#task.failure = messageOf(error);
+        /** @type {HTMLSelectElement} */ (event.currentTarget).value = format;
+        this.#context.redraw();
+      }
+    };
     const load = async (/** @type {Event} */ event) => {
       const file = /** @type {HTMLInputElement} */ (event.currentTarget).files?.[0];
-      const format = file && editable(new Uint8Array(await file.arrayBuffer()));
-      if (format) this.#reformat(draft, { format, text: format.text });
+      if (file) this.#change(draft, editable(new Uint8Array(await file.arrayBuffer())));
     };
     return h(
       "div",
       { key: "format", class: "formats" },
-      h("label", {}, "Format", h("select", { value: chosen, onchange: choose }, options)),
+      h("label", {}, "Format", h("select", { value: format, onchange: convert }, options)),
       h("label", {}, "Load from a file", h("input", { type: "file", onchange: load })),
     );
   }
 
   /**
    * @param {Draft} draft
+   * @param {InputEvent} event
+   */
+  #type(draft, { currentTarget, inputType }) {
+    const { value, selectionEnd } = /** @type {HTMLTextAreaElement} */ (currentTarget);
+    // The selection says nothing about the extent of an undone or dragged change.
+    const range = /^history|Dr[ao][gp]$/u.test(inputType) ? { start: value.length, end: 0 } : { start: this.#inputStart, end: selectionEnd };
+    this.#change(draft, { exact: edited(draft.exact, value, { ...range, ending: draft.ending ?? "\n" }) });
+  }
+
+  /**
+   * Inserts pasted text with its own bytes. Asks if a text area cannot hold them, or if they may be escapes.
+   *
+   * @param {Draft} draft
+   * @param {Event} event
+   * @param {DataTransfer | null} source
+   */
+  #paste(draft, event, source) {
+    const area = /** @type {HTMLTextAreaElement} */ (event.currentTarget);
+    const pasted = source?.getData("text/plain") ?? "";
+    const value = new TextEncoder().encode(pasted);
+    let inserted = editable(value, draft.isEscaped);
+    // The browser's own insertion can be undone, and changes no byte of such a text.
+    const isPlain = inserted.exact === pasted && !/[\r\ufeff]/u.test(pasted) && !(pasted.includes("\n") && (draft.ending === "\r\n" || draft.exact.includes("\r")));
+    if (isPlain || area.readOnly) return;
+    event.preventDefault();
+
+    let [before, after] = around(draft.exact, area.selectionStart, area.selectionEnd);
+    if (draft.isEscaped && pasted.includes("\\") && confirm("Read \\xNN in the pasted text as one byte? Otherwise its backslashes are kept.")) {
+      inserted = { exact: inserted.exact.replaceAll("\\\\", "\\"), isEscaped: true };
+    } else if (inserted.isEscaped && !draft.isEscaped) {
+      if (!confirm("The pasted text has control characters that this field cannot hold. Keep them, and show them as \\xNN?")) return;
+      [before, after] = [before.replaceAll("\\", "\\\\"), after.replaceAll("\\", "\\\\")];
+    }
+    this.#change(draft, { ...inserted, exact: before + inserted.exact + after });
+    area.selectionStart = area.selectionEnd = displayed(before + inserted.exact).length;
+  }
+
+  /**
+   * @param {Draft} draft
    * @param {Partial<Draft>} change
    */
-  #reformat(draft, change) {
+  #change(draft, change) {
     this.#context.drafts.change(draft, change);
     this.#context.redraw();
   }
 
   /** @param {Draft} draft */
-  #format(draft) {
-    return draft.format ?? this.#original(draft);
-  }
-
-  /** @param {Draft} draft */
-  #original({ original }) {
-    if (this.#decoded?.original !== original) this.#decoded = { original, result: editable(bytes(original)) };
-    return this.#decoded.result;
-  }
-
-  /**
-   * @param {Draft} draft
-   * @returns {string}
-   */
-  #hint(draft) {
-    const { endings, hasBom, isEscaped } = this.#format(draft);
-    const escapes = isEscaped ? " In the value, \\xNN stands for one byte, and \\\\ for a backslash." : "";
-    if (this.#isNew) return `Creates the key unless it exists. In its name, %XX stands for one byte.${escapes}`;
-
-    const kept = ["lease", endings.some((ending) => ending !== "\n") && "line endings", hasBom && "byte order mark"].filter(Boolean);
-    return `Saves unless the key has changed since revision ${draft.revision}. It keeps its ${new Intl.ListFormat("en").format(kept.map(String))}.${escapes}`;
+  #hint({ exact, isEscaped, revision }) {
+    return [
+      this.#isNew ? "Creates the key unless it exists. In its name, %XX stands for one byte." : `Saves unless the key has changed since revision ${revision}. It keeps its lease.`,
+      exact.startsWith("\ufeff") && " The value starts with a byte order mark.",
+      isEscaped && " In the value, \\xNN stands for one byte, and \\\\ for a backslash.",
+    ];
   }
 
   /** @param {Draft} draft */
@@ -167,7 +196,7 @@ export class Editor {
   /** @param {Draft} draft */
   #close(draft) {
     this.#context.drafts.discard((other) => other === draft);
-    this.#failure = "";
+    this.#task = new Task(this.#context);
     this.#conflict = undefined;
   }
 
@@ -177,54 +206,45 @@ export class Editor {
    * @param {Draft} draft
    * @param {string} revision
    */
-  async #save(draft, revision) {
-    const { cluster, actions, redraw, refresh } = this.#context;
-    if (this.#isBusy || !actions.isAllowed) return;
-
+  #save(draft, revision) {
     const name = parsed(draft.newKey ?? draft.page);
     const key = encode(name);
-    this.#isBusy = true;
-    redraw();
 
-    try {
-      const value = encode(restored(this.#format(draft), draft.text));
-      const { succeeded, responses } = await cluster.call("/v3/kv/txn", {
+    /** @param {Requests} requests */
+    const write = async ({ call }) => {
+      const value = encode(restored(draft));
+      const { succeeded, responses } = await call("/v3/kv/txn", {
         compare: [{ key, target: "MOD", mod_revision: revision }],
         success: [{ request_put: { key, value, ignore_lease: revision !== "0" } }],
         failure: [{ request_range: { key } }],
       });
 
-      // The same value can be there from an attempt whose response was lost. A key that was to be new may have a lease.
+      // The same value can be there from an attempt whose response was lost. That gives a new key no lease.
       const current = responses[0].response_range?.kvs?.[0];
-      if (succeeded || (revision !== "0" && current && (current.value ?? "") === value)) {
-        this.#close(draft);
-        actions.report(`${legible(name)} was ${this.#isNew ? "created" : "saved"}.`);
-        refresh();
-      } else {
-        this.#explainConflict(draft, name, current);
-      }
-    } catch (error) {
-      this.#failure = `${failureOfChange(error)} Your draft is kept.`;
-    }
-    this.#isBusy = false;
-    redraw();
+      const isThere = current && (current.value ?? "") === value && (revision !== "0" || (this.#task.mayHaveRun && !current.lease));
+      if (!succeeded && !isThere) throw new Error(this.#noteConflict(draft, legible(name), current));
+
+      this.#close(draft);
+      this.#context.actions.report(`${legible(name)} was ${this.#isNew ? "created" : "saved"}.`);
+      this.#context.refresh();
+    };
+    void this.#task.run(write, (error) => `${failureOfChange(error)} Your draft is kept.`);
   }
 
   /**
+   * Offers to overwrite the version that made a save fail, and returns the explanation.
+   *
    * @param {Draft} draft
-   * @param {Uint8Array} key
+   * @param {string} name
    * @param {any} current undefined if the key does not exist
    */
-  #explainConflict(draft, key, current) {
-    if (!current) {
-      this.#failure = `Not saved: ${legible(key)} was deleted, or its lease ended. Your draft is kept. A new key would have no lease.`;
-      this.#conflict = { revision: "0", changes: undefined };
-    } else if (this.#isNew) {
-      this.#failure = `Not created: ${legible(key)} already exists. Your draft is kept; choose another name.`;
-    } else {
-      this.#failure = `Not saved: ${legible(key)} has changed since you began to edit it. Your draft is kept. Overwriting discards this change:`;
-      this.#conflict = { revision: current.mod_revision, changes: changes(this.#original(draft).text, editable(bytes(current.value)).text) };
-    }
+  #noteConflict(draft, name, current) {
+    if (current && this.#isNew) return `Not created: ${name} already exists. Choose another name.`;
+
+    const [before = "", now = ""] = [draft.original, current?.value].map((value) => displayed(editable(bytes(value)).exact));
+    this.#conflict = { revision: current?.mod_revision ?? "0", changes: current && changes(before, now) };
+    if (!current) return `Not saved: ${name} was deleted, or its lease ended. A new key would have no lease.`;
+    return `Not saved: ${name} has changed since you began to edit it. Overwriting discards the change above.`;
   }
 }
 

@@ -1,13 +1,11 @@
 /** Keeps what a page shows up to date. */
 
-/** @typedef {import("./cluster.js").Cluster} Cluster */
-
 /** The shortest time between two loads, in milliseconds. */
 const PAUSE = 500;
 /** A page that takes long to load is loaded less often: a load may take this share of the time. */
 const SHARE = 5;
 /** Time until a watch that has ended is opened again, in milliseconds. */
-export const WATCH_PAUSE = 2_000;
+const WATCH_PAUSE = 2_000;
 
 /**
  * Waits, but not beyond the signal.

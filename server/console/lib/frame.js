@@ -6,9 +6,6 @@ import { state } from "./parts.js";
 import { currentReport } from "./problems.js";
 import { count, hex } from "./text.js";
 
-/** @typedef {import("./dom.js").Child} Child */
-/** @typedef {import("./health.js").Health} Health */
-
 /** @type {Record<string, string>} outlines on a grid of 16 by 16, by page */
 const ICONS = {
   "": "M1.5 8h3l2-5 3 10 2-5h3",

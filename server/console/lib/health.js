@@ -5,8 +5,6 @@ import { state, time } from "./parts.js";
 import { conditionOf, problemsOf } from "./problems.js";
 import { byName, hex } from "./text.js";
 
-/** @typedef {import("./dom.js").Child} Child */
-
 /**
  * @typedef {object} Member
  * @property {string} id
@@ -24,7 +22,8 @@ import { byName, hex } from "./text.js";
  * @property {Member} [asked]
  * @property {{member: string, id: string, alarm: string}[]} alarms
  * @property {{voters: number, reachable: number, needed: number, missing: string[]}} quorum
- * @property {boolean} isLed whether the asked member has a leader
+ * @property {boolean} isLed whether the asked member has a leader, and serves clients
+ * @property {string} [waiting] why the asked member does not serve clients yet
  * @property {number} unixMs the asked member's clock
  * @property {number} leaderlessSince 0 if it has a leader
  * @property {string} impairment why clients should use another member, other than a missing leader
@@ -53,18 +52,19 @@ export function healthOf(status) {
   }));
   members.sort((one, other) => byName(one.name, other.name));
 
-  const { voters = 0, needed, missing = [] } = status.quorum;
+  const { voters = 0, needed = 0, missing = [] } = status.quorum ?? {};
   return {
     members,
     asked: members.find(({ id }) => id === status.member),
     alarms: (status.alarms ?? []).map((/** @type {any} */ { member = "0", memberID: id = member, alarm }) => ({ member: nameOf(members, id), id, alarm })),
     quorum: { voters, needed, missing, reachable: voters - missing.length },
-    isLed: Boolean(status.leader),
-    unixMs: Number(status.unix_ms),
+    isLed: Boolean(status.leader) && status.waiting === undefined,
+    waiting: status.waiting,
+    unixMs: Number(status.unix_ms ?? Date.now()),
     leaderlessSince: Number(status.leaderless_since_unix_ms ?? 0),
     impairment: status.impairment ?? status.problem ?? "",
     cluster: status.cluster,
-    version: status.version,
+    version: status.version ?? "unknown",
     dataBytes: Number(status.data_bytes ?? 0),
     quotaBytes: Number(status.quota_bytes ?? 0),
   };
@@ -83,7 +83,7 @@ export function nameOf(members, id) {
 
 /**
  * @param {Member} member
- * @returns {import("./parts.js").Kind}
+ * @returns {Kind}
  */
 export function memberKind({ name, isReachable }) {
   const [problem] = problemsOf("member", name);
@@ -127,7 +127,7 @@ export function lacksQuorum({ quorum }) {
  */
 export function outage(health) {
   const { voters, missing, reachable, needed } = health.quorum;
-  const { leaderlessSince: since, impairment } = health;
+  const { leaderlessSince: since, impairment, waiting } = health;
   const asked = health.asked?.name ?? "This member";
 
   const cause = lacksQuorum(health)
@@ -144,6 +144,8 @@ export function outage(health) {
     { key: "outage", role: "alert", class: "banner bad" },
     h("p", {}, h("strong", {}, lacksQuorum(health) && "No quorum: ", since ? [`${asked} has had no leader since `, time(since)] : `${asked} has no leader`, ".")),
     h("p", {}, cause),
-    h("p", {}, "Writes, locks, elections, session renewals and logins fail here. Services and keys are shown as this member last knew them."),
+    waiting === undefined
+      ? h("p", {}, "Writes, locks, elections, session renewals and logins fail here. Services and keys are shown as this member last knew them.")
+      : h("p", {}, `${asked} has not served clients since its start, so it shows only the members: ${waiting}.`),
   );
 }

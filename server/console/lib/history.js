@@ -2,13 +2,12 @@
 
 import { timeline } from "./charts.js";
 import { h } from "./dom.js";
-import { URGENCY, empty, section, state, time } from "./parts.js";
+import { Loaded } from "./loaded.js";
+import { URGENCY, section, state, time } from "./parts.js";
 import { parameter, setParameters } from "./query.js";
 import { Table } from "./table.js";
 import { byName, clock, count, messageOf, now, span, who, word } from "./text.js";
 
-/** @typedef {import("./dom.js").Child} Child */
-/** @typedef {import("./parts.js").Kind} Kind */
 /** @typedef {Parameters<typeof timeline>[0]} Periods */
 
 /** The periods to choose from, in hours. */
@@ -35,7 +34,25 @@ export function actorOf({ kind, id, host, pid, token }) {
   // A gap between runs, or a skip.
   if (kind === "JOB" && !token) return "no run";
   if (kind === "JOB" && !pid) return host ?? "?";
-  return kind === "LOCK" || kind === "JOB" ? who({ host, pid }, id) : id;
+  return kind === "LOCK" || kind === "JOB" ? who({ host, pid }, id) : (id ?? "?");
+}
+
+/**
+ * Loads entries and the gaps between them. Never fails, so that the rest of a page also works without a leader.
+ *
+ * @param {Cluster} cluster
+ * @param {object} request
+ * @param {AbortSignal} signal
+ * @returns {Promise<{entries: Loaded<any>, gaps: any[], more?: boolean}>}
+ */
+export async function loadHistory(cluster, request, signal) {
+  try {
+    if (cluster.isLeaderless) throw new Error("the member has no leader");
+    const { entries = [], gaps = [], more } = await cluster.call("/v1/history/list", request, signal);
+    return { entries: new Loaded(entries), gaps, more };
+  } catch (error) {
+    return { entries: new Loaded(undefined, `The history is not available: ${messageOf(error)}.`), gaps: [] };
+  }
 }
 
 /** @param {any} period an entry or a gap */
@@ -46,13 +63,11 @@ export class History {
   #request;
   #table;
   #range = RANGES.has(parameter("range")) ? parameter("range") : DEFAULT_RANGE;
-  /** @type {{entries: any[], gaps: any[], more?: boolean, error?: string} | undefined} */
+  /** @type {{entries: Loaded<any>, gaps: any[]} | undefined} */
   #known;
-  /** @type {AbortSignal | undefined} */
-  #signal;
 
   /**
-   * @param {import("../main.js").Context} context
+   * @param {Context} context
    * @param {string} name
    * @param {string[]} kinds
    */
@@ -62,40 +77,26 @@ export class History {
     this.#table = entryTable(context.redraw, kinds.includes("SERVICE") ? "Instance" : "Process");
   }
 
-  /**
-   * Never fails, so that the rest of a page also works without a leader.
-   *
-   * @param {AbortSignal | undefined} signal
-   */
+  /** @param {AbortSignal} signal */
   async load(signal) {
-    const { cluster, redraw } = this.#context;
-    const range = this.#range;
-    this.#signal = signal;
-    try {
-      if (cluster.isLeaderless) throw new Error("the member has no leader");
-      const { entries = [], gaps = [], more } = await cluster.call("/v1/history/list", { ...this.#request, since_unix_ms: this.#since() }, signal);
-      const all = /** @type {any[]} */ (entries);
-      const runs = new Set(all.filter(({ kind }) => kind === "JOB").map(({ token }) => token));
-      if (range === this.#range) this.#known = { entries: all.filter(({ kind, token }) => kind !== "LOCK" || !runs.has(token)), gaps, more };
-    } catch (error) {
-      this.#known = { entries: [], gaps: [], error: messageOf(error) };
-    }
-    redraw();
+    const { entries, gaps, more } = await loadHistory(this.#context.cluster, { ...this.#request, since_unix_ms: this.#since() }, signal);
+    if (signal.aborted) return;
+
+    const runs = new Set(entries.items.filter(({ kind }) => kind === "JOB").map(({ token }) => token));
+    const distinct = entries.items.filter(({ kind, token }) => kind !== "LOCK" || !runs.has(token));
+    const omitted = new Loaded(undefined, more && 'Only the latest entries are shown. Run "tenure history --until" for earlier ones.', ...gaps.map(gapText));
+    this.#known = { entries: Loaded.from(distinct, entries, omitted), gaps };
   }
 
   /** @returns {Child} */
   view() {
     if (!this.#known) return undefined;
-    const { entries, gaps, more, error } = this.#known;
-    if (error) return section("History", empty(`The history is not available: ${error}.`));
-
+    const { entries, gaps } = this.#known;
     return section(
       "History",
       h("div", { class: "tools ranges", role: "group", "aria-label": "Period" }, [...RANGES.keys()].map((range) => this.#button(range))),
-      entries.length > 0 ? this.#timeline(entries, gaps) : empty(`Nothing was recorded in the last ${this.#range}.`),
-      gaps.map((gap) => h("p", { class: "quiet" }, gapText(gap))),
-      more && h("p", { class: "quiet" }, 'Only the latest entries are shown. Run "tenure history --until" for earlier ones.'),
-      entries.length > 0 && this.#table.view(entries),
+      entries.items.length > 0 && this.#timeline(entries.items, gaps),
+      this.#table.view(entries),
     );
   }
 
@@ -108,7 +109,7 @@ export class History {
     const onclick = () => {
       this.#range = range;
       setParameters({ range: range === DEFAULT_RANGE ? "" : range });
-      void this.load(this.#signal);
+      this.#context.refresh();
     };
     return h("button", { type: "button", "aria-pressed": String(range === this.#range), onclick }, range);
   }
@@ -148,7 +149,7 @@ function periodText({ start_unix_ms: start, end_unix_ms: end }) {
 
 /** @param {any} gap */
 function gapText(gap) {
-  const noun = gap.only_brief_grants ? "brief grants" : NOUNS[gap.kind];
+  const noun = gap.only_brief_grants ? "brief grants" : (NOUNS[gap.kind] ?? "entries");
   const cause = gap.cause === "OVERLOAD" ? `some ${noun} were omitted, because there were too many` : `older ${noun} may have been removed`;
   return `Gap ${periodText(gap)}: ${gap.cause === "NOT_RECORDED" ? "nothing was recorded" : cause}.`;
 }
@@ -166,10 +167,11 @@ function entryTable(redraw, actor) {
   };
   return new Table(redraw, {
     name: "History",
+    none: "Nothing was recorded in this period.",
     key: ({ kind, revision, id, token }) => `${kind} ${revision} ${token} ${id}`,
     hidesEmptyColumns: true,
     rows: 20,
-    filter: { prefix: "history-", label: `Search by ${actor.toLowerCase()}, state or reason`, text: (entry) => `${actorOf(entry)} ${entry.version ?? ""} ${entry.state} ${entry.reason ?? ""}` },
+    filter: { prefix: "history-", label: `Search by ${actor.toLowerCase()}, state, reason or token`, text: (entry) => [actorOf(entry), entry.version, entry.state, entry.reason, entry.token].join(" ") },
     columns: [
       { title: actor, class: "name", cell: actorOf },
       { title: "Version", class: "tight", cell: ({ version }) => version },

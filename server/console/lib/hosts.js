@@ -1,12 +1,15 @@
 /** Groups instances, locks and terms by their host. */
 
+import { holdersGap } from "./inventory.js";
+import { Loaded } from "./loaded.js";
 import { condition } from "./problems.js";
-import { countsOf } from "./registry.js";
+import { countsOf, servingOf } from "./registry.js";
 
 /**
  * @typedef {object} Host
  * @property {string} name
  * @property {boolean} isAlias only a further name or address of another host
+ * @property {boolean} isWhole everything that is on it has been loaded
  * @property {any[]} instances
  * @property {any[]} drains the kept drains under any of its names
  * @property {{name: string, holder: any}[]} locks
@@ -33,68 +36,84 @@ export function normalizeHost(host) {
 }
 
 /**
- * @param {{services?: import("./registry.js").Service[], locks?: any[], elections?: any[], drains?: any[]}} inventory
- * @returns {Host[]}
+ * @param {Inventory} inventory
+ * @param {Loaded<any>} drains
+ * @returns {Loaded<Host>}
  */
-export function hostsOf({ services = [], locks = [], elections = [], drains = [] }) {
+export function hostsOf(inventory, drains = new Loaded([])) {
+  const { services, locks, elections } = inventory;
+  const sources = [services, locks, elections, drains, new Loaded(undefined, holdersGap(inventory))];
+  const isWhole = sources.every(({ gaps }) => gaps.length === 0);
+
   /** @type {Map<string, Host>} */
   const hosts = new Map();
   const named = (/** @type {string} */ name, isAlias = false) => {
     /** @type {Host} */
-    const host = hosts.get(name) ?? { name, isAlias, instances: [], drains: [], locks: [], terms: [], elections: new Map(), lostTerms: [] };
+    const host = hosts.get(name) ?? { name, isAlias, isWhole, instances: [], drains: [], locks: [], terms: [], elections: new Map(), lostTerms: [] };
     host.isAlias &&= isAlias;
     hosts.set(name, host);
     return host;
   };
-  for (const instance of services.flatMap((service) => service.instances)) {
+  for (const instance of services.items.flatMap((service) => service.instances)) {
     for (const [index, name] of (instance.hosts ?? []).entries()) named(name, index > 0).instances.push(instance);
   }
 
-  /** @type {(subject: any) => Host[]} the listed hosts that have the subject's name, and then that alias */
-  const locate = (subject) => {
-    const name = normalizeHost(subject?.labels?.host ?? "");
-    const alias = hosts.get(name);
-    if (alias?.isAlias) return [...new Set(alias.instances.map((one) => named(one.hosts[0]))), alias];
-    return name ? [named(name)] : [];
+  /** @type {(name: string | undefined) => Host[]} the listed hosts for which this is a further name */
+  const owners = (name) => {
+    const alias = hosts.get(normalizeHost(name ?? ""));
+    return alias?.isAlias ? [...new Set(alias.instances.map((one) => named(one.hosts[0])))] : [];
   };
-  for (const drain of drains) {
-    for (const host of locate({ labels: drain })) host.drains.push(drain);
+  /** @type {(name: string | undefined) => Host | undefined} a name that several hosts share becomes a host of its own */
+  const locate = (name) => {
+    const [owner, other] = owners(name);
+    return owner && !other ? owner : name ? named(normalizeHost(name)) : undefined;
+  };
+  for (const drain of drains.items) {
+    const shared = owners(drain.host);
+    for (const host of [...shared, named(drain.host, shared.length > 0)]) host.drains.push(drain);
   }
-  for (const { name, holders = [] } of locks) {
-    for (const holder of holders) locate(holder)[0]?.locks.push({ name, holder });
+  for (const { name, holders = [] } of locks.items) {
+    for (const holder of holders) locate(holder.labels?.host)?.locks.push({ name, holder });
   }
-  for (const election of elections) {
+  for (const election of elections.items) {
     const { name, vacant, term } = election;
     // An election that is listed by its name has no placements.
     const placements = election.placements ?? (vacant ? [] : [{ hosts: [normalizeHost(term?.leader?.labels?.host ?? "")] }]);
     for (const { hosts: [own] = [], ineligible } of placements) {
-      const host = ineligible ? undefined : locate({ labels: { host: own } })[0];
+      const host = ineligible ? undefined : locate(own);
       host?.elections.set(name, [...new Set([...(host.elections.get(name) ?? [host.name]), own])]);
     }
 
-    if (!vacant) locate(term?.leader)[0]?.terms.push(election);
-    else if (term?.end === "SESSION_EXPIRED") locate(term.leader)[0]?.lostTerms.push(election);
+    const leaderHost = term?.leader?.labels?.host ?? placements.find((/** @type {any} */ one) => one.leads)?.hosts?.[0];
+    if (!vacant) locate(leaderHost)?.terms.push(election);
+    else if (term?.end === "SESSION_EXPIRED") locate(leaderHost)?.lostTerms.push(election);
   }
-  return [...hosts.values()];
+  return Loaded.from([...hosts.values()], ...sources);
+}
+
+/** @param {Host} host */
+export function hostCondition(host) {
+  return condition("host", host.name, ownCondition(host));
 }
 
 /**
+ * Judges a host by what is on it. It is drained only if it can be rebooted.
+ *
  * @param {Host} host
- * @returns {import("./problems.js").Condition}
+ * @returns {Condition}
  */
-export function hostCondition({ name, instances, lostTerms, drains }) {
-  const { good, doubtful, silent, bad, idle } = countsOf(instances);
-  if (bad > 0) return condition("host", name, { kind: good + doubtful + silent > 0 ? "doubtful" : "bad", text: `${bad} failing` });
-  if (silent > 0) return condition("host", name, { kind: good + doubtful > 0 ? "doubtful" : "bad", text: `${silent} silent` });
-  if (good + doubtful > 0) return condition("host", name, { kind: "good", text: "serving" });
-  if (idle + drains.length > 0) return condition("host", name, { kind: "idle", text: instances.every(({ drain }) => drain) ? "drained" : "out of rotation" });
-  return lostTerms.length > 0 ? { kind: "doubtful", text: "lost a term" } : { kind: "good", text: "active" };
-}
+function ownCondition({ isWhole, instances, locks, terms, lostTerms, drains }) {
+  const counts = countsOf(instances);
+  const { silent, starting, bad } = counts;
+  const serving = servingOf(counts);
+  if (bad > 0) return { kind: serving > 0 ? "doubtful" : "bad", text: `${bad} failing` };
+  if (silent > 0) return { kind: serving > silent ? "doubtful" : "bad", text: `${silent} silent` };
+  if (starting > 0) return { kind: "doubtful", text: `${starting} starting` };
+  if (serving > 0) return { kind: "good", text: "serving" };
+  if (instances.length + drains.length === 0) return lostTerms.length > 0 ? { kind: "doubtful", text: "lost a term" } : { kind: "good", text: "active" };
 
-/**
- * @param {Host} host
- * @returns {string[]}
- */
-export function serviceNames({ instances }) {
-  return [...new Set(instances.map(({ registration }) => registration.service))];
+  if (!instances.every(({ drain }) => drain)) return { kind: "idle", text: "out of rotation" };
+  if (terms.length + locks.length > 0) return { kind: "doubtful", text: terms.length > 0 ? "still leads" : "still holds locks" };
+  if (instances.some(({ drain, absent }) => !drain.over && !absent)) return { kind: "doubtful", text: "draining" };
+  return { kind: "idle", text: isWhole ? "drained" : "out of rotation" };
 }

@@ -1,19 +1,28 @@
 /** Loads services, elections and locks together, as far as permissions and the quorum allow. */
 
-import { loadElections, loadLocks } from "./lists.js";
+import { loadAll } from "./lists.js";
+import { optional } from "./loaded.js";
 import { loadServices } from "./registry.js";
 
-/** @typedef {{services?: import("./registry.js").Service[], elections?: any[], locks?: any[], isCut?: boolean}} Inventory undefined: not available now */
-
 /**
- * @param {import("../main.js").Context} context
+ * @param {Context} context
  * @param {AbortSignal} signal
- * @returns {Promise<Inventory>}
+ * @param {string} [only] the one name to load
  */
-export async function loadInventory(context, signal) {
+export async function loadInventory(context, signal, only) {
   const isLed = !context.cluster.isLeaderless;
-  const lists = await Promise.all([loadServices(context, signal), isLed ? loadElections(context, signal, undefined, true) : undefined, isLed ? loadLocks(context, signal) : undefined]);
+  const [services, elections, locks] = await Promise.all([
+    optional("Services", loadServices(context, signal, only)),
+    optional("Elections", isLed && loadAll(context, signal, "election", { only, withPlacements: true })),
+    optional("Locks", isLed && loadAll(context, signal, "lock", { only })),
+  ]);
+  return { services, elections, locks };
+}
 
-  const [services, elections, locks] = lists;
-  return { services: services.items, elections: elections?.items, locks: locks?.items, isCut: lists.some((list) => list?.isCut) };
+/** @typedef {Awaited<ReturnType<typeof loadInventory>>} Inventory */
+
+/** @param {Inventory} inventory if its list of locks omits holders, this returns a sentence that says so */
+export function holdersGap({ locks }) {
+  const crowded = locks.items.find(({ holder_count = 0, holders = [], revoked = [] }) => holder_count > holders.length + revoked.length);
+  return crowded && `Only the first holders of ${crowded.name} are loaded.`;
 }

@@ -55,19 +55,18 @@ export function text(value) {
   }
 }
 
+/** What a reader would miss or misread: control characters, an escape, and a space unless it is alone within a name. */
+const ILLEGIBLE = /\p{C}|%(?=[\dA-Fa-f]{2})|[^\S ]|(?<![^\s/]) | (?![^\s/])/gu;
+
 /**
- * Returns a key as text that names it exactly: what is not readable, and `%`, is written as `%XX`.
+ * Returns a key as text that names it exactly: what is not legible is written as `%XX`.
  *
  * @param {Uint8Array} key
  * @returns {string}
  */
-export function shown(key) {
-  const readable = text(key);
-  if (readable !== undefined && !/[%\s]/u.test(readable)) return readable;
-  return Array.from(key, (byte) => {
-    const isPlain = byte > 0x20 && byte < 0x7f && byte !== 0x25;
-    return isPlain ? String.fromCharCode(byte) : escaped(byte);
-  }).join("");
+export function legible(key) {
+  const readable = text(key)?.replace(ILLEGIBLE, (letter) => Array.from(new TextEncoder().encode(letter), escaped).join(""));
+  return readable ?? Array.from(key, (byte) => (byte > 0x20 && byte < 0x7f && byte !== 0x25 ? String.fromCharCode(byte) : escaped(byte))).join("");
 }
 
 /**
@@ -79,17 +78,7 @@ function escaped(byte) {
 }
 
 /**
- * Returns a key for reading: as it is where it is text.
- *
- * @param {Uint8Array} key
- * @returns {string}
- */
-export function legible(key) {
-  return text(key) ?? shown(key);
-}
-
-/**
- * Returns the key that `shown` wrote, or that a person typed.
+ * Returns the key that `legible` wrote, or that a person typed.
  *
  * @param {string} name
  * @returns {Uint8Array}

@@ -1,9 +1,8 @@
 /** Parts that several pages consist of. */
 
 import { h } from "./dom.js";
-import { ago, byName, clock } from "./text.js";
+import { ago, byName, clock, hex } from "./text.js";
 
-/** @typedef {import("./dom.js").Child} Child */
 /** @typedef {"good" | "doubtful" | "bad" | "idle"} Kind */
 
 /** The order of states, the most urgent first. */
@@ -34,6 +33,18 @@ export function address(page, name, query) {
  */
 export function link(page, name, text = name, query = undefined) {
   return h("a", { href: address(page, name, query) }, typeof text === "string" ? unbroken(text) : text);
+}
+
+/**
+ * Returns a link to a session or lease, or only its text if the user would probably be refused there.
+ *
+ * @param {import("./permissions.js").Permissions} permissions
+ * @param {string | undefined} id
+ * @param {string} [text]
+ * @returns {Child}
+ */
+export function sessionLink({ isRoot, isOperator }, id, text = hex(id)) {
+  return isRoot || isOperator ? link("sessions", hex(id), text) : unbroken(text);
 }
 
 /**
@@ -69,16 +80,6 @@ export function listed(items, view) {
  */
 export function section(title, ...content) {
   return h("section", { key: title.split(":")[0] }, h("h2", {}, title), content);
-}
-
-/**
- * Returns what stands in place of a list without entries.
- *
- * @param {...Child} text
- * @returns {Child}
- */
-export function empty(...text) {
-  return h("p", { class: "empty" }, text);
 }
 
 /**
@@ -174,6 +175,6 @@ export function asCommand(member, command, path, body = {}, name = undefined) {
  * @param {string} word
  * @returns {string}
  */
-export function quoted(word) {
+function quoted(word) {
   return /^[\w@%+=:,./-]+$/u.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`;
 }

@@ -2,7 +2,6 @@
 
 import { EVERY_NAME, USER_KEYS, after, below, bytes, encode, text } from "./keys.js";
 
-/** @typedef {import("./keys.js").Scope} Scope */
 /** @typedef {{key?: string, range_end?: string}} Range a key or a range of keys, as the API has it */
 /** @typedef {Range & {permType?: string}} Permission */
 /** @typedef {[string, string]} Interval the first key and the end, with one character per byte */
@@ -39,6 +38,11 @@ export class Permissions {
     return this.granted === undefined || covers(this.granted, access, range);
   }
 
+  /** @param {Range} range if the user may not read all of it, this returns a sentence that says so */
+  gap(range) {
+    return !this.allow("READ", range) && "Partial view: only what you may read is included.";
+  }
+
   /**
    * Returns the readable parts of a range, in order.
    *
@@ -63,6 +67,11 @@ export class Permissions {
    */
   #intervals(access) {
     return this.granted ? merged(this.granted, access) : [["\0", ENDLESS]];
+  }
+
+  /** @param {string} kind as for `scopes`, whose keys this returns */
+  ranges(kind) {
+    return this.scopes(kind).map((scope) => below(kind, scope));
   }
 
   /**

@@ -4,7 +4,6 @@ import { repeat } from "./follow.js";
 import { state } from "./parts.js";
 import { messageOf } from "./text.js";
 
-/** @typedef {import("./parts.js").Kind} Kind */
 /** @typedef {{kind: Kind, text: string}} Condition */
 /** @typedef {{problems: any[], incomplete: string[], checked_unix_ms?: string}} Report */
 
@@ -12,7 +11,11 @@ import { messageOf } from "./text.js";
 const PAUSE = 2_500;
 const VALID_FOR = 10_000;
 
-/** @type {Report | undefined} */
+/** @type {Report | undefined} as the server has sent it */
+let received;
+/** @type {any[]} problems that the page's own data shows */
+let observed = [];
+/** @type {Report | undefined} both together */
 let report;
 /** @type {Map<string, any[]>} */
 let bySubject = new Map();
@@ -21,28 +24,39 @@ let loadedAt = -Infinity;
 /**
  * Returns once the problems are known, and keeps loading them until the signal.
  *
- * @param {import("./cluster.js").Cluster} cluster
+ * @param {Cluster} cluster
  * @param {AbortSignal} signal
  */
 export async function followProblems(cluster, signal) {
   const load = async () => {
     const failed = (/** @type {unknown} */ error) => ({ incomplete: [`the problems could not be loaded (${messageOf(error)})`] });
-    const { problems = [], incomplete = [], ...rest } = await cluster.call("/v1/problems/list", { include_explained: true }, signal).catch(failed);
+    const response = await cluster.call("/v1/problems/list", { include_explained: true }, signal).catch(failed);
     if (signal.aborted) return;
 
-    bySubject = Map.groupBy(problems, ({ kind, name = "" }) => `${kind} ${name}`);
-    report = { ...rest, incomplete, problems: problems.filter((/** @type {any} */ one) => !one.explained).sort(byUrgency) };
+    received = { problems: [], incomplete: [], ...response };
     loadedAt = performance.now();
+    observeProblems(observed);
   };
 
   if (performance.now() - loadedAt > VALID_FOR) await load();
   void repeat(load, PAUSE, signal);
 }
 
+/** @param {any[]} problems those that the page shows, each of which counts until the server reports its subject */
+export function observeProblems(problems) {
+  const subjectOf = (/** @type {any} */ { kind, name = "" }) => `${kind} ${name}`;
+  const reported = new Set(received?.problems.map(subjectOf));
+  const all = [...(received?.problems ?? []), ...problems.filter((one) => !reported.has(subjectOf(one)))].sort(byUrgency);
+
+  observed = problems;
+  bySubject = Map.groupBy(all, subjectOf);
+  report = received && { ...received, problems: all.filter(({ explained }) => !explained) };
+}
+
 export function forgetProblems() {
-  report = undefined;
-  bySubject = new Map();
+  received = undefined;
   loadedAt = -Infinity;
+  observeProblems([]);
 }
 
 /** Returns the list of problems, or undefined before a login. */
@@ -82,7 +96,7 @@ export function conditionOf({ code, kind, severity }) {
 }
 
 /**
- * Returns the condition of a subject. Only a complete check shows that it is good.
+ * Returns the condition of a subject, from which every page takes its colour. Only a complete check shows that it is good.
  *
  * @param {string} kind
  * @param {string} name
@@ -98,4 +112,17 @@ export function condition(kind, name, otherwise) {
 /** @param {Condition} condition */
 export function conditionState({ kind, text }) {
   return state(kind, text);
+}
+
+/**
+ * Returns a subject's own state in the colour of its problems, and names the most urgent.
+ *
+ * @param {string} kind
+ * @param {string} name
+ * @param {Condition} own
+ * @returns {Condition}
+ */
+export function withProblem(kind, name, own) {
+  const worst = condition(kind, name, own);
+  return worst === own ? own : { kind: own.kind === "bad" ? "bad" : worst.kind, text: `${own.text} (${worst.text})` };
 }

@@ -1,9 +1,15 @@
-/** Keeps a page's filters in its address, so that they survive a reload and can be shared. */
+/** Reads the address, and keeps a page's filters in it, so that they survive a reload and can be shared. */
 
-/** Splits the address into the page and its query. */
-function split() {
-  const [path, ...query] = location.hash.split("?");
-  return { path: path || "#/", query: new URLSearchParams(query.join("?")) };
+/** Returns the parts of the address: a kind of page, a name, the `path` with both, and a query. */
+export function place() {
+  const [, path, kind = "", text = "", query = ""] = /^(#?\/?([^/?]*)\/?([^?]*))\??(.*)$/su.exec(location.hash) ?? [];
+  let name = text;
+  try {
+    name = decodeURIComponent(text);
+  } catch {
+    // Somebody has typed a `%` into the address.
+  }
+  return { kind, name, path: path || "#/", query: new URLSearchParams(query) };
 }
 
 /**
@@ -11,7 +17,7 @@ function split() {
  * @returns {string} empty if the address has no such parameter
  */
 export function parameter(name) {
-  return split().query.get(name) ?? "";
+  return place().query.get(name) ?? "";
 }
 
 /**
@@ -20,7 +26,7 @@ export function parameter(name) {
  * @param {Record<string, string>} values an empty value removes the parameter
  */
 export function setParameters(values) {
-  const { path, query } = split();
+  const { path, query } = place();
   for (const [name, value] of Object.entries(values)) {
     if (value) query.set(name, value);
     else query.delete(name);

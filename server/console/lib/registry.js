@@ -1,25 +1,20 @@
 /** Loads services with their instances, and describes them. */
 
-import { bar } from "./charts.js";
 import { below } from "./keys.js";
 import { loadPages } from "./lists.js";
+import { Loaded } from "./loaded.js";
 import { labelTexts } from "./parts.js";
-import { condition, currentReport } from "./problems.js";
-import { word } from "./text.js";
+import { condition, currentReport, observeProblems, problemsOf } from "./problems.js";
+import { count, word } from "./text.js";
 
-/** @typedef {import("../main.js").Context} Context */
-/** @typedef {import("./keys.js").Scope} Scope */
-/** @typedef {import("./parts.js").Kind} Kind */
-/** @typedef {Record<Kind | "silent", number>} Counts instances by their group */
+/** @typedef {Record<Kind | "silent" | "starting", number>} Counts instances by their group */
 
 /**
  * @typedef {object} Service
  * @property {string} name
  * @property {any[]} instances each with its `share` of the traffic; may lack some if there are very many
  * @property {Counts} counts
- * @property {number} total
  * @property {number} routable
- * @property {number} serving instances that receive traffic
  * @property {any} [policy] undefined without the permission to list
  * @property {any} [protection]
  */
@@ -33,6 +28,7 @@ const GROUPS = {
   good: { kind: "good", name: "passing" },
   doubtful: { kind: "doubtful", name: "warning" },
   silent: { kind: "doubtful", name: "silent" },
+  starting: { kind: "doubtful", name: "starting" },
   bad: { kind: "bad", name: "failing" },
   idle: { kind: "idle", name: "out of rotation" },
 };
@@ -42,17 +38,17 @@ const GROUPS = {
  *
  * @param {Context} context
  * @param {AbortSignal} signal
- * @param {Scope[]} [scopes]
- * @returns {Promise<import("./lists.js").List<Service>>}
+ * @param {string} [only] the one name to load
+ * @returns {Promise<Loaded<Service>>}
  */
-export async function loadServices({ cluster, permissions }, signal, scopes = permissions.scopes("registry")) {
+export async function loadServices({ cluster, permissions }, signal, only) {
   /** @type {Map<string, any[]>} */
   const instances = new Map();
   /** @type {Map<string, any>} */
   const listed = new Map();
   let isCut = false;
 
-  for (const { name, isPrefix } of scopes) {
+  for (const { name, isPrefix } of only ? [{ name: only, isPrefix: false }] : permissions.scopes("registry")) {
     const request = { services: isPrefix ? { prefix: name } : { service: name }, limit: PAGE, detail: true, serializable: cluster.isLeaderless, after: undefined };
     let found = /** @type {any[]} */ ([]);
     for (let page = 0; page === 0 || (request.after && page < PAGES_MAX); page++) {
@@ -66,28 +62,34 @@ export async function loadServices({ cluster, permissions }, signal, scopes = pe
 
     // Policies come with the list, which needs a quorum and the permission for a whole prefix.
     if (cluster.isLeaderless || !permissions.allow("READ", below("registry", { name, isPrefix: true }))) continue;
-    const list = await loadPages([name], async (prefix, after) => {
+    const list = await loadPages("services", [name], async (prefix, after) => {
       const { services, more } = await cluster.call("/v1/registry/services", { prefix, after, limit: isPrefix ? 1_000 : 1 }, signal);
       return [services, isPrefix && more];
     });
-    isCut ||= list.isCut;
+    isCut ||= list.gaps.length > 0;
     for (const service of list.items) if (isPrefix || service.name === name) listed.set(service.name, service);
   }
 
   const names = new Set([...listed.keys(), ...instances.keys()]);
-  return { items: [...names].map((name) => serviceOf(name, instances.get(name) ?? [], listed.get(name), isCut)), isCut };
+  const services = [...names].map((name) => serviceOf(name, instances.get(name) ?? [], listed.get(name), isCut));
+  observeProblems(services.flatMap(failedChecks));
+
+  // A service whose instances have all been stopped has only a problem.
+  const stopped = new Set(currentReport()?.problems.filter(({ kind, name }) => kind === "service" && !names.has(name) && !only).map(({ name }) => name));
+  const gaps = [isCut && "There are too many instances to load all.", !only && permissions.gap(below("registry"))];
+  return new Loaded([...services, ...[...stopped].map((name) => serviceOf(name, []))], ...gaps);
 }
 
 /**
- * Adds the services that only a problem names, such as one whose instances have all been stopped.
+ * Returns a problem if instances fail their checks. The server waits some minutes if they have never passed one.
  *
- * @param {Service[]} services
- * @returns {Service[]}
+ * @param {Service} service
  */
-export function withReportedServices(services) {
-  const reported = new Set(currentReport()?.problems.filter(({ kind }) => kind === "service").map(({ name }) => name));
-  for (const { name } of services) reported.delete(name);
-  return [...services, ...[...reported].map((name) => serviceOf(name, []))];
+function failedChecks({ name, instances }) {
+  const failing = instances.filter((one) => one.health === "HEALTH_CRITICAL" && groupOf(one) === "bad").length;
+  const message = `service ${name} is degraded: ${count(failing, "instance fails its", "instances fail their")} checks`;
+  const remedy = "see the notes of the instances; after their start, `tenure doctor` and the alerts wait some minutes";
+  return failing > 0 ? [{ code: "service-degraded", severity: "warning", kind: "service", name, message, remedy }] : [];
 }
 
 /**
@@ -110,19 +112,16 @@ function withTrafficShares(instances) {
  * @param {boolean} [isCut] whether instances may be missing
  * @returns {Service}
  */
-export function serviceOf(name, found, listed = {}, isCut = false) {
+function serviceOf(name, found, listed = {}, isCut = false) {
   const instances = withTrafficShares(found);
   let routable = instances.filter((one) => one.routable).length;
   let counts = countsOf(instances);
   if (isCut && listed.instances > instances.length) {
     routable = listed.routable ?? 0;
     const silent = Math.min(listed.stale ?? 0, routable);
-    counts = { good: routable - silent, doubtful: 0, silent, bad: listed.instances - routable, idle: 0 };
+    counts = { ...countsOf([]), good: routable - silent, silent, bad: listed.instances - routable };
   }
-
-  const serving = servingOf(counts);
-  const { policy, protection } = listed;
-  return { name, instances, counts, total: serving + counts.bad + counts.idle, routable, serving, policy, protection };
+  return { name, instances, counts, routable, policy: listed.policy, protection: listed.protection };
 }
 
 /**
@@ -130,7 +129,7 @@ export function serviceOf(name, found, listed = {}, isCut = false) {
  * @returns {Counts}
  */
 export function countsOf(instances) {
-  const counts = { good: 0, doubtful: 0, silent: 0, bad: 0, idle: 0 };
+  const counts = { good: 0, doubtful: 0, silent: 0, starting: 0, bad: 0, idle: 0 };
   for (const instance of instances) counts[groupOf(instance)]++;
   return counts;
 }
@@ -140,15 +139,28 @@ export function servingOf({ good, doubtful, silent }) {
   return good + doubtful + silent;
 }
 
+/** @param {Counts} counts */
+export function totalOf(counts) {
+  return Object.values(counts).reduce((sum, number) => sum + number);
+}
+
+/** @param {Counts} counts */
+export function trafficText(counts) {
+  return `${servingOf(counts).toLocaleString("en")} of ${count(totalOf(counts), "instance receives", "instances receive")} traffic`;
+}
+
 /**
- * Judges an instance. One that is out of rotation on purpose is idle, whatever its health.
+ * Judges an instance. One that is out of rotation on purpose is idle, whatever its health. So is one that starts,
+ * unless its service has a problem, as in a crash loop.
  *
  * @param {any} instance
  * @returns {keyof Counts}
  */
-function groupOf({ routable, share, health, stale, drain, maintenance }) {
+function groupOf({ registration, routable, share, health, stale, drain, maintenance }) {
   if (share > 0) return stale ? "silent" : health === "HEALTH_PASSING" ? "good" : "doubtful";
-  return routable || drain || maintenance || health === "HEALTH_STARTING" ? "idle" : "bad";
+  if (routable || drain || maintenance) return "idle";
+  if (health !== "HEALTH_STARTING") return "bad";
+  return problemsOf("service", registration.service).length > 0 ? "starting" : "idle";
 }
 
 /** @param {any} instance */
@@ -167,11 +179,8 @@ export function trafficShare({ share }) {
 }
 
 /** @param {Service} service */
-export function serviceCondition({ name, instances, total, serving }) {
-  // Instances that have failed from their start become a problem only after some minutes.
-  const failing = instances.filter((one) => one.health === "HEALTH_CRITICAL" && groupOf(one) === "bad").length;
-  if (failing > 0) return condition("service", name, { kind: "doubtful", text: `${failing} failing` });
-  return condition("service", name, serving > 0 ? { kind: "good", text: "healthy" } : { kind: "idle", text: total > 0 ? "no traffic" : "empty" });
+export function serviceCondition({ name, counts }) {
+  return condition("service", name, servingOf(counts) > 0 ? { kind: "good", text: "healthy" } : { kind: "idle", text: totalOf(counts) > 0 ? "no traffic" : "empty" });
 }
 
 /**
@@ -183,11 +192,6 @@ export function shares(counts) {
   return /** @type {(keyof Counts)[]} */ (Object.keys(GROUPS)).map((group) => ({ group, ...GROUPS[group], count: counts[group] })).filter(({ count }) => count > 0);
 }
 
-/** @param {Counts} counts */
-export function healthBar(counts) {
-  return bar(shares(counts));
-}
-
 /**
  * Returns an instance's health and whatever else keeps work from it, in words.
  *
@@ -197,7 +201,7 @@ export function healthBar(counts) {
 export function instanceStates({ health, drain, maintenance, stale, routable, share, absent }) {
   if (absent) return ["failed and gone"];
   const drained = drain && (drain.over ? "drained" : "draining");
-  const reported = `${stale ? "last reported " : ""}${word(health, "HEALTH_")}`;
+  const reported = `${stale ? "last reported " : ""}${word(health, "HEALTH_") || "unknown"}`;
   return [reported, drained, maintenance && "in maintenance", stale && "silent", routable && share === 0 && "weight 0"].filter(Boolean);
 }
 
@@ -205,7 +209,7 @@ export function instanceStates({ health, drain, maintenance, stale, routable, sh
  * @param {any} endpoint
  * @returns {string}
  */
-export function hostAndPort({ host = "", port }) {
+export function hostAndPort({ host = "", port = 0 }) {
   return `${host.includes(":") ? `[${host}]` : host}:${port}`;
 }
 

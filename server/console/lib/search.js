@@ -1,10 +1,10 @@
 /** The search field at the top of every page, with its suggestions. */
 
 import { h } from "./dom.js";
+import { Loaded } from "./loaded.js";
 import { address, unbroken } from "./parts.js";
-import { matches } from "./text.js";
+import { matches, messageOf } from "./text.js";
 
-/** @typedef {import("./dom.js").Child} Child */
 /** @typedef {{kind: string, name: string, href: string, detail?: Child, text?: string}} Result `text`: searched instead of the name */
 
 /** Kinds of results, in the order in which they are listed. */
@@ -15,8 +15,8 @@ export class SearchField {
   #load;
   #redraw;
   #text = "";
-  /** @type {Result[]} loaded at the first keystroke, and kept until the field loses the focus */
-  #candidates = [];
+  /** @type {Loaded<Result> | undefined} loaded at the first keystroke, and kept until the field loses the focus */
+  #candidates;
   /** @type {Result[]} */
   #suggestions = [];
   /** Index of the selected suggestion; -1 for none. */
@@ -26,7 +26,7 @@ export class SearchField {
 
   /**
    * @param {() => void} redraw
-   * @param {(signal: AbortSignal) => Promise<Result[]>} load returns everything that can be found
+   * @param {(signal: AbortSignal) => Promise<Loaded<Result>>} load returns everything that can be found
    */
   constructor(redraw, load) {
     this.#redraw = redraw;
@@ -35,7 +35,8 @@ export class SearchField {
 
   /** @returns {Child} */
   view() {
-    const isOpen = this.#suggestions.length > 0;
+    const gaps = this.#text.trim() && this.#candidates?.gaps.join(" ");
+    const isOpen = this.#suggestions.length > 0 || Boolean(gaps);
     const input = h("input", {
       name: "name",
       role: "combobox",
@@ -58,7 +59,7 @@ export class SearchField {
     });
     // The field must keep the focus, or the list would close before the click.
     const onmousedown = (/** @type {Event} */ event) => event.preventDefault();
-    const list = h("ul", { id: "suggestions", role: "listbox", "aria-label": "Suggestions", class: "card", hidden: !isOpen, onmousedown }, options);
+    const list = h("div", { class: "card", hidden: !isOpen, onmousedown }, h("ul", { id: "suggestions", role: "listbox", "aria-label": "Suggestions" }, options), h("small", {}, gaps));
 
     const onsubmit = (/** @type {Event} */ event) => {
       event.preventDefault();
@@ -74,19 +75,19 @@ export class SearchField {
     this.#suggest();
     if (this.#loading) return;
 
-    // After a failure, Enter still opens the search page, which reports the cause.
     this.#loading = new AbortController();
     const { signal } = this.#loading;
-    const candidates = await this.#load(signal).catch(() => []);
+    const candidates = await this.#load(signal).catch((error) => new Loaded(undefined, `Cannot load suggestions: ${messageOf(error)}.`));
     if (signal.aborted) return;
 
-    this.#candidates = candidates.sort((one, other) => KINDS.indexOf(one.kind) - KINDS.indexOf(other.kind));
+    candidates.items.sort((one, other) => KINDS.indexOf(one.kind) - KINDS.indexOf(other.kind));
+    this.#candidates = candidates;
     this.#suggest();
   }
 
   #suggest() {
     const words = this.#text.trim();
-    const found = words ? this.#candidates.filter(({ name, text = name }) => matches(text, words)) : [];
+    const found = this.#candidates?.items.filter(({ name, text = name }) => words && matches(text, words)) ?? [];
     const { exact = [], partial = [] } = Object.groupBy(found, ({ name }) => (name === words ? "exact" : "partial"));
 
     this.#suggestions = [...exact, ...partial].slice(0, SUGGESTIONS_MAX);
@@ -110,7 +111,7 @@ export class SearchField {
   close() {
     this.#loading?.abort();
     this.#loading = undefined;
-    this.#candidates = [];
+    this.#candidates = undefined;
     this.#suggest();
   }
 

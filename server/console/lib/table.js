@@ -1,11 +1,9 @@
 /** Tables that can be sorted and filtered. On a narrow screen, the style sheet turns each row into a card. */
 
 import { h } from "./dom.js";
-import { empty } from "./parts.js";
+import { Loaded } from "./loaded.js";
 import { parameter, setParameters } from "./query.js";
 import { byName, matches } from "./text.js";
-
-/** @typedef {import("./dom.js").Child} Child */
 
 /**
  * @template T
@@ -23,7 +21,8 @@ import { byName, matches } from "./text.js";
  * @property {string} name read out by screen readers
  * @property {(item: T) => string} key unique among the items; also breaks ties in the order
  * @property {Column<T>[]} columns
- * @property {(item: T, columns: number) => Child} [below] a further row, such as an action's form
+ * @property {Child} [none] says that there are no items
+ * @property {(item: T) => Child} [below] the content of a further row, such as an action's form
  * @property {{label: string, text: (item: T) => string, prefix?: string}} [filter] a field that finds items by their text.
  * The address keeps it and the order; a page's second filter needs a `prefix` for these parameters
  * @property {string} [sortBy] title of the column that is sorted at first; none keeps the items' order
@@ -73,34 +72,48 @@ export class Table {
   }
 
   /**
-   * @param {T[]} items must be a new array if it has changed
+   * @param {Loaded<T>} loaded its items must be a new array if they have changed
    * @param {Child} [tools] shown beside the filter
    * @returns {Child}
    */
-  view(items, tools) {
-    const { name, key, below, filter, hidesEmptyColumns } = this.#layout;
-    const visible = this.visible(items);
-    const found = this.#found(items).length;
+  view(loaded, tools) {
+    const { name, filter, none = "None." } = this.#layout;
+    const { items } = loaded;
+    const found = this.#found(items);
+    const field = filter && items.length > 0 && [this.#field(filter.label), h("span", { class: "quiet" }, this.#query && `${found.length} of ${items.length}`)];
+    return h(
+      "div",
+      { key: name, class: "listing" },
+      (field || tools) && h("div", { class: "tools" }, field, tools),
+      Loaded.from(found, loaded).view(() => this.#table(found), items.length > 0 ? `Nothing matches “${this.#query}”.` : none),
+    );
+  }
+
+  /**
+   * @param {T[]} found
+   * @returns {Child}
+   */
+  #table(found) {
+    const { name, key, below, hidesEmptyColumns } = this.#layout;
+    const visible = found.slice(0, this.#limit);
     const isNeeded = (/** @type {Column<T>} */ { cell }) => !hidesEmptyColumns || visible.some((item) => cell(item));
     const columns = this.#layout.columns.filter(isNeeded);
 
+    /** @type {(key: string, content: Child) => Child} */
+    const expansion = (own, content) => content && h("tr", { key: `below ${own}`, class: "expansion" }, h("td", { colspan: columns.length }, content));
     const rows = visible.map((item) => [
       h("tr", { key: key(item) }, columns.map((column) => cellOf(column, item))),
-      below?.(item, columns.length),
+      expansion(key(item), below?.(item)),
     ]);
     const head = h("thead", {}, h("tr", {}, columns.map((column) => this.#heading(column))));
     const more = () => {
       this.#limit += ROWS * 5;
       this.#redraw();
     };
-    return h(
-      "div",
-      { key: name, class: "listing" },
-      filter && h("div", { class: "tools" }, this.#field(filter.label), h("span", { class: "quiet" }, this.#query && `${found} of ${items.length}`), tools),
-      found > 0 && h("div", { key: "table", class: "table", role: "region", "aria-label": name, tabindex: 0 }, h("table", {}, head, h("tbody", {}, rows))),
-      found === 0 && empty(`Nothing matches “${this.#query}”.`),
-      found > this.#limit && h("button", { type: "button", onclick: more }, `Showing ${this.#limit.toLocaleString("en")} of ${found.toLocaleString("en")}. Show more`),
-    );
+    return [
+      h("div", { key: "table", class: "table", role: "region", "aria-label": name, tabindex: 0 }, h("table", {}, head, h("tbody", {}, rows))),
+      found.length > this.#limit && h("button", { type: "button", onclick: more }, `Showing ${this.#limit.toLocaleString("en")} of ${found.length.toLocaleString("en")}. Show more`),
+    ];
   }
 
   /**

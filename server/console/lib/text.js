@@ -58,18 +58,22 @@ export function messageOf(error) {
 }
 
 /**
- * Formats a number of seconds in its two largest units, such as `4m12s`. A negative number means that it is unknown.
+ * Formats a number of seconds in its two largest units, such as `4m12s`. A negative or missing number is unknown.
  *
- * @param {number} seconds
+ * @param {string | number | undefined} seconds
  * @returns {string}
  */
 export function span(seconds) {
-  const whole = Math.floor(seconds);
-  if (whole < 0) return "–";
+  const whole = Math.floor(Number(seconds));
+  if (!(whole >= 0)) return "–";
   if (whole < 60) return `${whole}s`;
-  if (whole < 3_600) return `${Math.floor(whole / 60)}m${whole % 60}s`;
-  if (whole < 86_400) return `${Math.floor(whole / 3_600)}h${Math.floor(whole / 60) % 60}m`;
-  return `${Math.floor(whole / 86_400)}d${Math.floor(whole / 3_600) % 24}h`;
+  if (whole < 3_600) return inUnits(whole, 60, "m", "s");
+  return whole < 86_400 ? inUnits(Math.floor(whole / 60), 60, "h", "m") : inUnits(Math.floor(whole / 3_600), 24, "d", "h");
+}
+
+/** @type {(small: number, perLarge: number, largeUnit: string, smallUnit: string) => string} */
+function inUnits(small, perLarge, largeUnit, smallUnit) {
+  return `${Math.floor(small / perLarge)}${largeUnit}${small % perLarge ? `${small % perLarge}${smallUnit}` : ""}`;
 }
 
 /**
@@ -130,7 +134,7 @@ export function count(number, one, many = `${one}s`) {
 export function who(labels, id) {
   const { host, pid } = labels ?? {};
   if (host && pid) return `${host}:${pid}`;
-  return host ? `${host}/${id}` : (id ?? "");
+  return [host, id].filter(Boolean).join("/") || "an unnamed client";
 }
 
 /**
@@ -161,5 +165,5 @@ export function word(name, prefix = "") {
  * @returns {string}
  */
 export function successorWait(seconds) {
-  return Number(seconds) > 0 ? ` Successors wait up to ${span(Number(seconds))} for it to stop.` : "";
+  return Number(seconds) > 0 ? ` Successors wait up to ${span(seconds)} for it to stop.` : "";
 }

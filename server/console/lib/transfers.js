@@ -2,13 +2,11 @@
 
 import { Failure } from "./cluster.js";
 
-/** @typedef {import("./cluster.js").Cluster} Cluster */
-
 /** @type {Record<string, string>} */
 const ABORTS = {
   DEADLINE: "The leader did not hand over in time. It keeps its term, but may have stopped serving.",
   TARGET_GONE: "The candidate has withdrawn or is ineligible.",
-  SUPERSEDED: "Another term has started since the form was opened.",
+  SUPERSEDED: "The state that the form showed has changed: another term has started.",
   BUSY: "Another transfer is in progress.",
   NO_LEADER: "The election has no leader.",
   TARGET_BEHIND: "Another candidate reported a greater final rank, and was elected instead.",
@@ -20,26 +18,16 @@ const ABORTS = {
 };
 
 /**
- * Completes the request for a transfer. A retry has the same ID, and so follows the same transfer.
- *
- * @param {Cluster} cluster
- * @param {object} fields
- * @returns {object}
- */
-export function transferRequest(cluster, fields) {
-  return { ...fields, transfer_id: crypto.getRandomValues(new Uint32Array(4)).join("-"), requested_by: cluster.user || "console" };
-}
-
-/**
  * Runs a transfer. Returns the ID of the new leader, or nothing if the leader could stay. Throws the reason of a failure.
+ * A retry has the same ID, and so follows the same transfer.
  *
- * @param {Cluster} cluster
+ * @param {Attempt} attempt
  * @param {object} request
  * @returns {Promise<string | undefined>}
  */
-export async function transfer(cluster, request) {
+export async function transfer({ stream, id, by }, request) {
   let effect = "";
-  for await (const { phase, reason, detail, handover } of cluster.stream("/v1/elections/transfer", [request])) {
+  for await (const { phase, reason, detail, handover } of stream("/v1/elections/transfer", { ...request, transfer_id: id, requested_by: by })) {
     if (phase === "VACANT") effect = " The leader's term has ended nevertheless.";
     if (phase === "COMMITTED" || phase === "FORCED") return handover?.to_candidate_id;
     if (phase !== "ABORTED") continue;

@@ -1,35 +1,26 @@
 /** Users and roles, and who may read or write a key. */
 
 import { h } from "../lib/dom.js";
-import { reload } from "../lib/follow.js";
-import { after, bytes, encode, legible, parsed } from "../lib/keys.js";
+import { INTERNAL, after, bytes, encode, legible, parsed } from "../lib/keys.js";
+import { Loaded } from "../lib/loaded.js";
 import { asCommand, chips, section } from "../lib/parts.js";
 import { covers, scopeOf } from "../lib/permissions.js";
 import { parameter, setParameters } from "../lib/query.js";
 import { Table } from "../lib/table.js";
 import { word } from "../lib/text.js";
 
-/** @typedef {import("../lib/dom.js").Child} Child */
-/** @typedef {import("../main.js").Context} Context */
-/** @typedef {import("../main.js").Page} Page */
-/** @typedef {import("../lib/permissions.js").Permission} Permission */
-
 /**
  * @param {Context} context
- * @returns {Page}
+ * @returns {Page<{isOn: boolean, users: Map<string, string[]>, roles: Map<string, Permission[]>}>}
  */
-export function access({ cluster, permissions, redraw, changed }) {
-  /** @type {Map<string, string[]>} */
-  let users = new Map();
-  /** @type {Map<string, Permission[]>} */
-  let roles = new Map();
-  let isOn = false;
+export function access({ cluster, permissions, redraw }) {
   let asked = parameter("key");
   /** @type {Table<[string, string[]]>} */
   const userTable = new Table(redraw, {
     name: "Users",
     key: ([name]) => name,
     sortBy: "User",
+    none: ["No users. ", h("code", {}, "tenure auth enable --help"), " explains how to enable authentication."],
     columns: [
       { title: "User", class: "name", cell: ([name]) => name, order: ([name]) => name },
       { title: "Roles", class: "wide", cell: ([, own]) => chips(own) },
@@ -47,46 +38,38 @@ export function access({ cluster, permissions, redraw, changed }) {
   });
   return {
     title: "Access",
-    follow: (signal) =>
-      reload(cluster, signal, [], async () => {
-        const call = (/** @type {string} */ path, body = {}) => cluster.call(`/v3/auth/${path}`, body, signal);
-        const status = await call("status");
-        // Every user may read their own roles.
-        const [userList, roleList] = await Promise.all(permissions.isRoot ? [call("user/list"), call("role/list")] : [{ users: [cluster.user] }, call("user/get", { name: cluster.user })]);
-        /** @type {(names: string[] | undefined, load: (name: string) => Promise<any>) => Promise<Map<string, any>>} */
-        const each = async (names = [], load) => new Map(await Promise.all(names.map(async (name) => /** @type {const} */ ([name, await load(name)]))));
-        const nextUsers = await each(userList.users, async (name) => (await call("user/get", { name })).roles ?? []);
-        roles = await each(roleList.roles, async (role) => (await call("role/get", { role })).perm ?? []);
-        users = nextUsers;
-        isOn = status.enabled ?? false;
-        changed();
-      }, 30_000),
-    view() {
-      const command = asCommand(cluster.address, ["user", "list"], "/v3/auth/user/list");
-      if (users.size === 0) {
-        return [
-          h("p", { class: "summary" }, "Authentication is disabled and no users exist. Every client has full access."),
-          h("p", {}, h("code", {}, "tenure auth enable --help"), " explains how to enable authentication."),
-          command,
-        ];
-      }
-      const verdict = (/** @type {"READ" | "WRITE"} */ kind) =>
-        permissions.isRoot ? `${allowed(users, roles, parsed(asked), kind)} can` : `You ${permissions.allow(kind, { key: encode(parsed(asked)) }) ? "can" : "cannot"}`;
+    async load(signal) {
+      const call = (/** @type {string} */ path, body = {}) => cluster.call(`/v3/auth/${path}`, body, signal);
+      const { enabled: isOn = false } = await call("status");
+      // Every user may read their own roles.
+      const [userList, roleList] = await Promise.all(permissions.isRoot ? [call("user/list"), call("role/list")] : [{ users: [cluster.user] }, call("user/get", { name: cluster.user })]);
+      /** @type {(names: string[] | undefined, load: (name: string) => Promise<any>) => Promise<Map<string, any>>} */
+      const each = async (names = [], load) => new Map(await Promise.all(names.map(async (name) => /** @type {const} */ ([name, await load(name)]))));
+      const users = await each(userList.users, async (name) => (await call("user/get", { name })).roles ?? []);
+      return { isOn, users, roles: await each(roleList.roles, async (role) => (await call("role/get", { role })).perm ?? []) };
+    },
+    view({ isOn, users, roles }) {
+      const gap = !permissions.isRoot && "Only your own are included.";
+      const verdict = (/** @type {"READ" | "WRITE"} */ kind) => {
+        if (kind === "WRITE" && asked.startsWith(INTERNAL)) return "Only the server can";
+        return permissions.isRoot ? `${allowed(users, roles, parsed(asked), kind)} can` : `You ${permissions.allow(kind, { key: encode(parsed(asked)) }) ? "can" : "cannot"}`;
+      };
       const oninput = (/** @type {Event} */ event) => {
         asked = /** @type {HTMLInputElement} */ (event.currentTarget).value;
         redraw();
         setParameters({ key: asked });
       };
       return [
-        h("p", { class: "summary" }, isOn ? "Authentication is enabled." : "Users exist, but authentication is disabled. Every client has full access."),
-        section("Users", userTable.view([...users])),
-        roles.size > 0 && section("Roles", roleTable.view([...roles])),
-        section(
-          "Check access to a key",
-          h("label", { class: "narrow" }, "Key", h("input", { type: "search", value: asked, oninput, autocomplete: "off" })),
-          asked && h("p", { role: "status" }, ACCESSES.map((kind) => `${verdict(kind)} ${word(kind)} this key. `)),
-        ),
-        command,
+        h("p", { class: "summary" }, isOn ? "Authentication is enabled." : "Authentication is disabled. Every client has full access."),
+        section("Users", userTable.view(new Loaded([...users], gap))),
+        section("Roles", roleTable.view(new Loaded([...roles], gap))),
+        users.size > 0 &&
+          section(
+            "Check access to a key",
+            h("label", { class: "narrow" }, "Key", h("input", { type: "search", value: asked, oninput, autocomplete: "off" })),
+            asked && h("p", { role: "status" }, ACCESSES.map((kind) => `${verdict(kind)} ${word(kind)} this key. `)),
+          ),
+        asCommand(cluster.address, ["user", "list"], "/v3/auth/user/list"),
       ];
     },
   };
@@ -111,7 +94,7 @@ function described({ permType = "READ", key, range_end }) {
   const from = legible(bytes(key));
   if (!range_end) return `${verb} ${from}`;
   if (range_end === "AA==") return key && key !== "AA==" ? `${verb} all keys starting at ${from}` : `${verb} all keys`;
-  return range_end === encode(after(bytes(key))) ? `${verb} ${from}*` : `${verb} ${from} to ${legible(bytes(range_end))}`;
+  return range_end === encode(after(bytes(key))) ? `${verb} ${from}*` : `${verb} ${from} to ${legible(bytes(range_end))} (exclusive)`;
 }
 
 /**

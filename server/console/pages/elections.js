@@ -1,22 +1,16 @@
 /** The list of elections, and one election with its candidates and terms. */
 
-import { REASON } from "../lib/actions.js";
+import { REASON, requireUnchanged } from "../lib/actions.js";
 import { timeline } from "../lib/charts.js";
 import { h } from "../lib/dom.js";
-import { reload } from "../lib/follow.js";
 import { below } from "../lib/keys.js";
-import { loadElections } from "../lib/lists.js";
-import { URGENCY, asCommand, chips, empty, facts, labelTexts, link, section, state, time } from "../lib/parts.js";
-import { conditionOf, conditionState, problemsOf } from "../lib/problems.js";
+import { loadAll } from "../lib/lists.js";
+import { Loaded } from "../lib/loaded.js";
+import { URGENCY, asCommand, chips, facts, labelTexts, link, section, sessionLink, state, time } from "../lib/parts.js";
+import { condition, conditionState, problemsOf } from "../lib/problems.js";
 import { Table } from "../lib/table.js";
-import { ago, clock, count, hex, now, span, successorWait, word } from "../lib/text.js";
-import { transfer, transferRequest } from "../lib/transfers.js";
-
-/** @typedef {import("../lib/dom.js").Child} Child */
-/** @typedef {import("../lib/actions.js").Action} Action */
-/** @typedef {import("../lib/parts.js").Kind} Kind */
-/** @typedef {import("../main.js").Context} Context */
-/** @typedef {import("../main.js").Page} Page */
+import { ago, clock, count, now, span, successorWait, word } from "../lib/text.js";
+import { transfer } from "../lib/transfers.js";
 
 /** Terms in the table, and the latest of them that are in the timeline. */
 const TERMS = 100;
@@ -24,20 +18,18 @@ const TIMELINE_TERMS = 12;
 
 /**
  * @param {Context} context
- * @returns {Page}
+ * @returns {Page<Loaded<any>>}
  */
 export function elections(context) {
-  const { cluster, permissions, redraw, changed } = context;
-  /** @type {any[]} */
-  let known = [];
-  let isCut = false;
+  const { cluster, permissions, redraw } = context;
   const since = (/** @type {any} */ { term, vacant }) => Number((vacant ? term?.end_unix_ms : term?.start_unix_ms) ?? 0);
   /** @type {Table<any>} */
   const table = new Table(redraw, {
     name: "Elections",
     key: ({ name }) => name,
     sortBy: "Leader",
-    filter: { label: "Filter by name, leader or value", text: ({ name, term, vacant }) => `${name} ${vacant ? "vacant" : `${term.leader?.id} ${published(term)}`}` },
+    none: ["No elections. ", h("code", {}, "tenure elect NAME -- COMMAND"), " starts a campaign."],
+    filter: { label: "Filter by name, leader or value", text: ({ name, term, vacant }) => `${name} ${vacant ? "vacant" : `${leaderOf(term)} ${published(term)}`}` },
     columns: [
       { title: "Election", class: "name", cell: ({ name }) => link("elections", name), order: ({ name }) => name },
       { title: "Leader", class: "bare", cell: leaderState, order: (one) => URGENCY[electionCondition(one).kind] },
@@ -49,33 +41,26 @@ export function elections(context) {
   });
   return {
     title: "Elections",
-    follow: (signal) =>
-      reload(cluster, signal, permissions.scopes("election").map((scope) => below("election", scope)), async () => {
-        ({ items: known, isCut } = await loadElections(context, signal));
-        changed();
-      }),
-    view() {
-      return [
-        known.length > 0 ? table.view(known) : empty("No elections. ", h("code", {}, "tenure elect NAME -- COMMAND"), " starts a campaign."),
-        isCut && h("p", { class: "quiet" }, `Showing the first ${known.length}. Run "tenure ls elections" to list all.`),
-        asCommand(cluster.address, ["ls", "elections"], "/v1/elections/list"),
-      ];
-    },
+    watches: permissions.ranges("election"),
+    load: (signal) => loadAll(context, signal, "election"),
+    view: (loaded) => [table.view(loaded), asCommand(cluster.address, ["ls", "elections"], "/v1/elections/list")],
   };
 }
 
 /**
  * @param {any} election
- * @returns {import("../lib/problems.js").Condition}
+ * @returns {Condition}
  */
 export function electionCondition({ name, term, vacant }) {
-  const problems = problemsOf("election", name);
-  if (vacant) return { kind: problems.length > 0 ? "bad" : "idle", text: "vacant" };
-  if (isStarting(term)) return { kind: "doubtful", text: "starting" };
+  if (vacant) return { kind: problemsOf("election", name).length > 0 ? "bad" : "idle", text: "vacant" };
+  const { kind, text } = condition("election", name, { kind: "good", text: "elected" });
+  if (isStarting(term) && kind !== "bad") return { kind: "doubtful", text: "starting" };
+  return { kind, text: text === "vacant" ? "no working leader" : text };
+}
 
-  // The list of problems can be older than the term.
-  const problem = problems.find(({ code }) => code !== "election-vacant");
-  return problem ? conditionOf(problem) : { kind: "good", text: "elected" };
+/** @param {any} term */
+export function leaderOf(term) {
+  return term?.leader?.id ?? "an unknown leader";
 }
 
 /**
@@ -94,7 +79,7 @@ function isStarting(term) {
  */
 export function leaderState(election) {
   const { kind, text } = electionCondition(election);
-  return state(kind, election.vacant ? text : `${election.term?.leader?.id ?? "?"}${kind === "good" ? "" : ` (${text})`}`);
+  return state(kind, election.vacant ? text : `${leaderOf(election.term)}${kind === "good" ? "" : ` (${text})`}`);
 }
 
 /** @param {any} term */
@@ -108,10 +93,10 @@ function isLost({ end }) {
  * @param {any} term
  * @returns {string}
  */
-export function endOf(term) {
+function endOf(term) {
   const { end, failed, note } = term;
   if (!end) return isStarting(term) ? "starting" : "current";
-  return `${failed ? "failed" : word(end)}${note ? ` (${note})` : ""}`;
+  return `${failed ? "failed" : end === "SESSION_EXPIRED" ? "session expired or killed" : word(end)}${note ? ` (${note})` : ""}`;
 }
 
 /**
@@ -121,9 +106,10 @@ export function endOf(term) {
  * @returns {string}
  */
 export function published(term) {
-  return (Number(term.seq ?? 0) > 0 ? term.value : term.leader?.value) ?? "";
+  return (Number(term?.seq ?? 0) > 0 ? term.value : term?.leader?.value) ?? "";
 }
 
+/** @type {Record<string, string>} */
 const PAUSES = {
   LOCK_DELAY: "The previous leader was lost, and the lock delay has not elapsed.",
   REVOCATION: "The last term was revoked, and its leader has not confirmed that it stopped.",
@@ -133,48 +119,33 @@ const PAUSES = {
 };
 
 /**
- * Returns the text for an enum's value. The API leaves out the first value.
- *
- * @param {Record<string, string>} texts
- * @param {string} name
- * @returns {string}
- */
-function said(texts, name) {
-  return texts[name] ?? word(name);
-}
-
-/**
  * @param {Context} context
  * @param {string} name
- * @returns {Page}
+ * @returns {Page<any>}
  */
 export function election(context, name) {
-  const { cluster, actions, redraw, changed } = context;
-  /** @type {any} */
-  let told = {};
-  /** @type {any[]} the latest first, each with the start of its successor */
-  let terms = [];
-  const candidateList = candidateTable(context, name, () => told);
+  const { cluster, actions, permissions, redraw } = context;
+  const candidateList = candidateTable(context, name);
   const termList = termTable(redraw);
   return {
     title: name,
-    follow: (signal) =>
-      reload(cluster, signal, [below("election", { name })], async () => {
-        const [latest, { terms: past = [] }] = await Promise.all([
-          cluster.call("/v1/elections/leader", { name, detail: true }, signal),
-          cluster.call("/v1/elections/history", { name, limit: TERMS }, signal),
-        ]);
-        told = latest;
-        terms = past.map((/** @type {any} */ term, /** @type {number} */ index) => ({ ...term, next: past[index - 1] }));
-        changed();
-      }),
-    view() {
-      const { term, vacant, handover, candidates = [], policy = {} } = told;
+    watches: [below("election", { name })],
+    async load(signal) {
+      const [told, { terms: past = [], more }] = await Promise.all([
+        cluster.call("/v1/elections/leader", { name, detail: true }, signal),
+        cluster.call("/v1/elections/history", { name, limit: TERMS }, signal),
+      ]);
+      // Each term gets its successor, which precedes it in the list.
+      const terms = past.map((/** @type {any} */ term, /** @type {number} */ index) => ({ ...term, next: past[index - 1] }));
+      return { told, standbys: new Loaded(standbysOf(told)), terms: new Loaded(terms, more && `Only the latest ${TERMS} terms are loaded.`) };
+    },
+    view({ told, standbys, terms }) {
+      const { term, vacant, handover, policy = {} } = told;
       const leader = vacant ? undefined : term?.leader;
       return [
         h("p", { class: "summary" }, conditionState(electionCondition({ name, term, vacant })), " ", leads(name, told)),
         facts([
-          ["Leader", leader && link("sessions", hex(leader.session_id), leader.id)],
+          ["Leader", leader && sessionLink(permissions, leader.session_id, leaderOf(term))],
           ["Leader since", leader && term.start_unix_ms && [time(term.start_unix_ms), ` (${ago(term.start_unix_ms)})`]],
           ["Vacant since", vacant && term?.end_unix_ms && [time(term.end_unix_ms), ` (${ago(term.end_unix_ms)})`]],
           ["Value", leader && published(term) && h("code", {}, published(term))],
@@ -182,20 +153,33 @@ export function election(context, name) {
           ["Token", leader && term.token],
           ["Quorum", Number(policy.quorum ?? 0) > 0 && count(Number(policy.quorum), "final rank")],
           ["Replicas", policy.replicas?.ids?.join(", ")],
-          ["Final ranks", leader && term.final_ranks?.map((/** @type {any} */ one) => `${one.rank ?? 0} from ${one.candidate_id}`).join(", ")],
+          ["Final ranks", leader && term.final_ranks?.map((/** @type {any} */ one) => `${one.rank ?? 0} from ${one.candidate_id ?? "?"}`).join(", ")],
           ["Lock delay", policy.lock_delay_s && span(Number(policy.lock_delay_s))],
           ["Settle time", policy.settle_s && span(Number(policy.settle_s))],
           ["Labels", chips(labelTexts(leader?.labels))],
         ]),
-        leader && actions.button("leader", deposing(context, name, term)),
+        leader && actions.buttons("leader", deposing(context, name, told)),
         actions.form("leader"),
-        handover && h("p", { class: "banner" }, `${leader?.id ?? "The leader"} was asked to transfer leadership to ${handover.to_candidate_id}.`),
-        section("Candidates in order of succession", candidates.length > 0 ? candidateList.view(candidates) : empty("No other candidates.")),
-        terms.length > 0 && section("Terms", failovers(terms), termList.view(terms)),
+        handover && h("p", { class: "banner" }, `${leader?.id ?? "The leader"} was asked to transfer leadership to ${handover.to_candidate_id ?? "a candidate"}.`),
+        section("Candidates in order of succession", candidateList.view(standbys)),
+        terms.items.length > 0 && section("Terms", failovers(terms.items), termList.view(terms)),
         asCommand(cluster.address, ["history"], "/v1/elections/history", { name }, name),
       ];
     },
   };
+}
+
+/**
+ * Returns the eligible candidates, the others, and then the listed replicas that do not stand.
+ *
+ * @param {any} told becomes a field of each
+ */
+function standbysOf(told) {
+  const { term, vacant, candidates = [], policy } = told;
+  const standing = new Set([...candidates, !vacant && term?.leader].map((one) => one?.id));
+  const absent = (policy?.replicas?.ids ?? []).filter((/** @type {string} */ id) => !standing.has(id));
+  const all = [...candidates, ...absent.map((/** @type {string} */ id) => ({ id, isAbsent: true, ineligible_reason: "is a listed replica, but no candidate" }))];
+  return all.map((one) => ({ ...one, told })).sort((one, other) => Number(Boolean(one.ineligible_reason)) - Number(Boolean(other.ineligible_reason)));
 }
 
 /**
@@ -210,34 +194,34 @@ function leads(name, { term, vacant, pause = "NONE", reports, candidates = [], p
   const none = candidates.length === 0 ? "No other candidates." : "No other candidate can be elected.";
   const successor = Number(policy.quorum ?? 0) > 0 ? "Final ranks will decide its successor." : `The next candidate is ${next?.id}.`;
 
-  if (pause === "QUORUM") return `${name} has no leader: ${reports}.`;
-  if (vacant || !term) return `${name} has no leader. ${said(PAUSES, pause)}`;
-  return `${term.leader?.id ?? "?"} is the leader of ${name}${isStarting(term) ? ", but is not ready yet" : ""}. ${next ? successor : none}`;
+  if (pause === "QUORUM") return `${name} has no leader: ${reports ?? "final ranks are missing"}.`;
+  if (vacant || !term) return `${name} has no leader. ${PAUSES[pause] ?? word(pause)}`;
+  return `${leaderOf(term)} is the leader of ${name}${isStarting(term) ? ", but is not ready yet" : ""}. ${next ? successor : none}`;
 }
 
 /**
  * @param {Context} context
  * @param {string} name
- * @param {() => any} told
  * @returns {Table<any>}
  */
-function candidateTable(context, name, told) {
-  const { actions, redraw } = context;
+function candidateTable(context, name) {
+  const { actions, permissions, redraw } = context;
   const key = (/** @type {any} */ { session_id, id }) => `${session_id} ${id}`;
   return new Table(redraw, {
     name: "Candidates",
+    none: "No other candidates.",
     key,
     hidesEmptyColumns: true,
-    below: (one, columns) => actions.row(key(one), columns),
+    below: (one) => actions.form(key(one)),
     columns: [
-      { title: "Candidate", class: "name", cell: ({ session_id, id }) => link("sessions", hex(session_id), id) },
+      { title: "Candidate", class: "name", cell: ({ session_id, id }) => (session_id ? sessionLink(permissions, session_id, id) : id) },
       { title: "State", class: "bare", cell: candidateState },
       { title: "Reason", cell: (one) => one.ineligible_reason || (one.report_missing && "has not reported its final rank") },
-      { title: "Priority", class: "number", cell: ({ priority = 0 }) => String(priority) },
-      { title: "Rank", class: "number", cell: ({ rank = "0" }) => rank },
+      { title: "Priority", class: "number", cell: ({ priority = 0, isAbsent }) => !isAbsent && String(priority) },
+      { title: "Rank", class: "number", cell: ({ rank = "0", isAbsent }) => !isAbsent && rank },
       { title: "Value", class: "preview", cell: ({ value }) => value && h("code", {}, value) },
       { title: "Labels", class: "bare", cell: ({ labels }) => chips(labelTexts(labels), 3) },
-      { title: "Actions", class: "actions", cell: (one) => !one.ineligible_reason && !told().vacant && actions.button(key(one), transferring(context, name, one, told())) },
+      { title: "Actions", class: "actions", cell: (one) => !one.ineligible_reason && !one.told.vacant && actions.buttons(key(one), transferring(context, name, one)) },
     ],
   });
 }
@@ -246,7 +230,8 @@ function candidateTable(context, name, told) {
  * @param {any} candidate
  * @returns {Child}
  */
-function candidateState({ ineligible_reason, report_missing, drained }) {
+function candidateState({ ineligible_reason, report_missing, drained, isAbsent }) {
+  if (isAbsent) return state("doubtful", "not running");
   if (ineligible_reason) return state("idle", "ineligible");
   if (drained && !report_missing) return state("idle", "host drained");
   return report_missing ? state("doubtful", "report missing") : state("good", "eligible");
@@ -285,10 +270,10 @@ function termTable(redraw) {
     name: "Terms",
     key: ({ epoch }) => epoch,
     columns: [
-      { title: "Leader", class: "name", cell: ({ leader }) => leader?.id },
+      { title: "Leader", class: "name", cell: leaderOf },
       { title: "Epoch", class: "number", cell: ({ epoch }) => epoch },
-      { title: "Started", cell: ({ start_unix_ms, token }) => time(start_unix_ms, `revision ${token}`) },
-      { title: "Ended", cell: ({ end, end_unix_ms, end_revision }) => end && time(end_unix_ms, `revision ${end_revision}`) },
+      { title: "Started", cell: ({ start_unix_ms, token }) => time(start_unix_ms, token && `revision ${token}`) },
+      { title: "Ended", cell: ({ end, end_unix_ms, end_revision }) => end && time(end_unix_ms, end_revision && `revision ${end_revision}`) },
       { title: "Duration", class: "tight", cell: (term) => length(timesOf(term).end - timesOf(term).start) },
       { title: "Status", class: "bare condition", cell: (term) => state(isLost(term) ? "bad" : termKind(term), endOf(term)) },
       { title: "Then vacant for", class: "tight", cell: vacancy },
@@ -317,7 +302,7 @@ function failovers(terms) {
   const led = timed.map((term) => {
     const { start, end } = timesOf(term);
     const title = `Epoch ${term.epoch}${start ? ` from ${clock(start)}` : ""}: ${endOf(term)}`;
-    return { track: term.leader?.id ?? "?", kind: termKind(term), from: start || from, to: end, title };
+    return { track: leaderOf(term), kind: termKind(term), from: start || from, to: end, title };
   });
   /** @type {Parameters<typeof timeline>[0]} */
   const vacant = timed.flatMap((term) => {
@@ -331,57 +316,60 @@ function failovers(terms) {
 /**
  * @param {Context} context
  * @param {string} name
- * @param {any} term
+ * @param {any} told
  * @returns {Action}
  */
-function deposing({ cluster, permissions }, name, term) {
+function deposing({ cluster, permissions }, name, { term, candidates, failover_obstacle: obstacle }) {
   return {
     label: "Depose",
     isPermitted: permissions.mayOperate(below("election", { name })),
     isDestructive: true,
-    says: [`Removes ${term.leader?.id} as leader of ${name} (epoch ${term.epoch}) without letting it finish its work. For a graceful change, transfer leadership to a candidate below.`, warning(name)],
+    seen: [term.token, obstacle],
+    says: [
+      `Removes ${leaderOf(term)} as leader of ${name} without letting it finish its work.`,
+      obstacle ? vacancyWarning(name, obstacle) : candidates && " For a graceful change, transfer leadership to a candidate below.",
+    ],
     fields: [REASON],
-    run: async ({ reason }) => {
+    run: async ({ call, reason }) => {
       const note = [reason, cluster.user && `by ${cluster.user}`].filter(Boolean).join(", ");
-      const { outcome, next, max_wait_s } = await cluster.call("/v1/elections/depose", { name, token: term.token, note });
-      if (outcome !== "DEPOSED") throw new Error(`Epoch ${term.epoch} has already ended. No changes were made.`);
-      return `${term.leader?.id} was deposed. ${next ? `${next.leader.id} is the leader` : `${name} has no leader yet`}.${successorWait(max_wait_s)}`;
+      const { outcome, next, max_wait_s } = await call("/v1/elections/depose", { name, token: term.token, note });
+      requireUnchanged(outcome === "DEPOSED");
+      return `${leaderOf(term)} was deposed. ${next ? `${leaderOf(next)} is the leader` : `${name} has no leader yet`}.${successorWait(max_wait_s)}`;
     },
   };
 }
 
 /**
- * Returns the server's warning that the end of a term may leave the election without a leader.
+ * Returns the server's warning that the end of a term leaves the election without a leader.
  *
  * @param {string} name
+ * @param {string | undefined} obstacle the election's `failover_obstacle`
  * @returns {Child}
  */
-function warning(name) {
-  const problem = problemsOf("election", name).find(({ code }) => code === "election-degraded");
-  return problem && h("strong", {}, ` The ${problem.message}.`);
+export function vacancyWarning(name, obstacle) {
+  return obstacle && h("strong", {}, ` Nobody will lead ${name}, which cannot fail over: ${obstacle}.`);
 }
 
 /**
  * @param {Context} context
  * @param {string} name
  * @param {any} candidate
- * @param {any} told
  * @returns {Action}
  */
-function transferring({ cluster, permissions }, name, candidate, { term, policy = {} }) {
-  const asked = Number(policy.quorum ?? 0) > 0 ? `${candidate.id} and a quorum have` : `${candidate.id} has`;
-  const outcome =
-    Number(policy.quorum ?? 0) > 0
-      ? `to ${candidate.id} once a quorum has reported final ranks, unless another candidate's is greater.`
-      : `directly to ${candidate.id}. On timeout, the leader keeps its term.`;
-  const request = transferRequest(cluster, { name, epoch: term.epoch, to_candidate_id: candidate.id, to_session_id: candidate.session_id });
+function transferring({ permissions }, name, { id, session_id, told: { term, failover_obstacle: obstacle, policy = {} } }) {
+  const hasQuorum = Number(policy.quorum ?? 0) > 0;
+  const outcome = hasQuorum ? `to ${id} once a quorum has reported final ranks, unless another candidate's is greater.` : `directly to ${id}. On timeout, the leader keeps its term.`;
   return {
     label: "Transfer leadership",
     isPermitted: permissions.allow("WRITE", below("election", { name })),
-    says: [`Once ${asked} answered, ${term.leader?.id} has up to 30 s to finish its work. Leadership of ${name} then passes ${outcome}`, warning(name)],
-    run: async () => {
-      await transfer(cluster, request);
-      return `${candidate.id} is the leader of ${name}.`;
+    seen: [term?.epoch, obstacle],
+    says: [
+      `Once ${id} ${hasQuorum ? "and a quorum have" : "has"} answered, ${leaderOf(term)} has up to 30 s to finish its work. Leadership of ${name} then passes ${outcome}`,
+      obstacle && h("strong", {}, ` The election cannot fail over: ${obstacle}.`),
+    ],
+    run: async (attempt) => {
+      await transfer(attempt, { name, epoch: term.epoch, to_candidate_id: id, to_session_id: session_id });
+      return `${id} is the leader of ${name}.`;
     },
   };
 }

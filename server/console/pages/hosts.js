@@ -3,47 +3,39 @@
 import { REASON } from "../lib/actions.js";
 import { Failure } from "../lib/cluster.js";
 import { h } from "../lib/dom.js";
-import { reload } from "../lib/follow.js";
-import { hostCondition, hostsOf, normalizeHost, serviceNames } from "../lib/hosts.js";
+import { hostCondition, hostsOf, normalizeHost } from "../lib/hosts.js";
 import { loadInventory } from "../lib/inventory.js";
 import { below } from "../lib/keys.js";
-import { URGENCY, asCommand, chips, empty, link, listed, section, time, unbroken } from "../lib/parts.js";
+import { Loaded, optional } from "../lib/loaded.js";
+import { URGENCY, asCommand, chips, link, listed, section, time, unbroken } from "../lib/parts.js";
 import { conditionState } from "../lib/problems.js";
-import { countsOf, instanceText, loadServices } from "../lib/registry.js";
+import { countsOf, instanceText, trafficText } from "../lib/registry.js";
 import { Table } from "../lib/table.js";
 import { ago, count, who } from "../lib/text.js";
-import { transfer, transferRequest } from "../lib/transfers.js";
+import { transfer } from "../lib/transfers.js";
 import { leaderState } from "./elections.js";
-import { drainChange, setInstance } from "./instance.js";
+import { drainChange, instanceRequest } from "./instance.js";
 import { instanceSummary, instanceTable } from "./services.js";
-
-/** @typedef {import("../lib/actions.js").Action} Action */
-/** @typedef {import("../lib/dom.js").Child} Child */
-/** @typedef {import("../lib/hosts.js").Host} Host */
-/** @typedef {import("../lib/inventory.js").Inventory} Inventory */
-/** @typedef {import("../main.js").Context} Context */
-/** @typedef {import("../main.js").Page} Page */
 
 /** Omitted instances that the outcome of a drain names. */
 const OMISSIONS_MAX = 5;
 
-/**
- * @param {Context} context
- * @returns {Page}
- */
+/** @param {Context} context */
 export function hosts(context) {
   const names = (/** @type {{name: string}[]} */ items) => [...new Set(items.map(({ name }) => name))];
+  const serviceNames = (/** @type {Host} */ { instances }) => [...new Set(instances.map(({ registration }) => registration.service))];
   const text = (/** @type {Host} */ one) => [one.name, hostCondition(one).text, ...serviceNames(one), ...names([...one.locks, ...one.terms]), ...one.instances.map(instanceText)].join(" ");
   /** @type {Table<Host>} */
   const table = new Table(context.redraw, {
     name: "Hosts",
     key: ({ name }) => name,
     sortBy: "State",
+    none: "No instance, lock holder or candidate names a host.",
     hidesEmptyColumns: true,
     filter: { label: "Filter by host, service, lock or state", text },
     columns: [
       { title: "Host", class: "name", cell: ({ name }) => link("hosts", name), order: ({ name }) => name },
-      { title: "State", class: "bare tight", cell: hostState, order: (one) => URGENCY[hostCondition(one).kind] },
+      { title: "State", class: "bare tight", cell: (one) => conditionState(hostCondition(one)), order: (one) => URGENCY[hostCondition(one).kind] },
       { title: "Instances", class: "bare health", cell: ({ instances }) => instances.length > 0 && instanceSummary(countsOf(instances)), order: ({ instances }) => instances.length },
       { title: "Services", class: "bare", cell: (one) => chips(serviceNames(one), 3) },
       { title: "Locks", cell: ({ locks }) => chips(names(locks), 2), order: ({ locks }) => locks.length, isDescending: true },
@@ -51,14 +43,12 @@ export function hosts(context) {
     ],
   });
 
-  const view = (/** @type {Host[]} */ known) => (known.length > 0 ? table.view(known) : empty("No instance, lock holder or candidate names a host."));
-  return hostsPage(context, "Hosts", ({ isAlias }) => !isAlias, view);
+  return hostsPage(context, "Hosts", ({ isAlias }) => !isAlias, (loaded) => table.view(loaded));
 }
 
 /**
  * @param {Context} context
  * @param {string} name
- * @returns {Page}
  */
 export function host(context, name) {
   const { actions, redraw } = context;
@@ -80,59 +70,50 @@ export function host(context, name) {
     columns: [
       { title: "Election", class: "name", cell: (one) => link("elections", one.name) },
       { title: "Leader", class: "bare", cell: leaderState },
-      { title: "Since", class: "tight", cell: ({ term, vacant }) => time(vacant ? term.end_unix_ms : term.start_unix_ms) },
+      { title: "Since", class: "tight", cell: ({ term, vacant }) => time(vacant ? term?.end_unix_ms : term?.start_unix_ms) },
     ],
   });
 
-  const normalized = normalizeHost(name);
-  return hostsPage(context, name, (one) => one.name === normalized, ([known], inventory) => {
-    if (!known) return empty(`No instance, lock holder or candidate is on ${name}.`);
-
+  /** @type {(known: Host, services: Service[]) => Child} */
+  const present = (known, services) => {
     const { instances, locks } = known;
     const terms = [...known.lostTerms, ...known.terms];
-    const serving = instances.filter(({ share }) => share > 0).length;
     return [
-      h("p", { class: "summary" }, hostState(known), instances.length > 0 && ` ${serving} of ${count(instances.length, "instance")} receive traffic.`),
+      h("p", { class: "summary" }, conditionState(hostCondition(known)), instances.length > 0 && ` ${trafficText(countsOf(instances))}.`),
       known.drains.map(({ service, reason }) => h("p", {}, `New instances of ${service ?? "all services"} start drained${reason ? `: ${reason}` : "."}`)),
-      h("div", { key: "buttons" }, hostActions(context, known, inventory).map((action) => actions.button("host", action))),
+      h("div", { key: "buttons" }, actions.buttons("host", draining(context, known, services), undraining(context, known))),
       actions.form("host"),
-      instances.length > 0 && section("Instances", instanceList.view(instances)),
-      locks.length > 0 && section("Locks", lockList.view(locks)),
-      terms.length > 0 && section("Terms", termList.view(terms)),
+      instances.length > 0 && section("Instances", instanceList.view(new Loaded(instances))),
+      locks.length > 0 && section("Locks", lockList.view(new Loaded(locks))),
+      terms.length > 0 && section("Terms", termList.view(new Loaded(terms))),
     ];
-  });
+  };
+  const none = `No instance, lock holder or candidate is on ${name}.`;
+  return hostsPage(context, name, (one) => one.name === normalizeHost(name), (loaded, services) => loaded.view(([known]) => present(known, services), none));
 }
 
 /**
- * Returns a page that follows some hosts, and says what it cannot show.
+ * Returns a page that follows some hosts.
  *
  * @param {Context} context
  * @param {string} title
  * @param {(host: Host) => boolean} isShown
- * @param {(hosts: Host[], inventory: Inventory) => Child} view
- * @returns {Page}
+ * @param {(hosts: Loaded<Host>, services: Service[]) => Child} view
+ * @returns {Page<{shown: Loaded<Host>, services: Service[]}>}
  */
 function hostsPage(context, title, isShown, view) {
-  const { cluster, permissions, changed } = context;
-  /** @type {Inventory} */
-  let inventory = {};
-  /** @type {Host[]} */
-  let known = [];
+  const { cluster, permissions } = context;
   return {
     title,
     worksWithoutLeader: true,
-    follow: (signal) =>
-      reload(cluster, signal, permissions.scopes("registry").map((scope) => below("registry", scope)), async () => {
-        inventory = await loadInventory(context, signal);
-        known = hostsOf({ ...inventory, drains: await loadDrains(context, inventory, signal) }).filter(isShown);
-        changed();
-      }),
-    view: () => [
-      view(known, inventory),
-      cluster.isLeaderless && h("p", { class: "quiet" }, "Locks and terms cannot be shown without a leader."),
-      inventory.isCut && h("p", { class: "quiet" }, 'There is too much to load all. Run "tenure drain --host" to drain a host.'),
-      asCommand(cluster.address, ["ls"], "/v1/registry/lookup"),
-    ],
+    watches: permissions.ranges("registry"),
+    async load(signal) {
+      const inventory = await loadInventory(context, signal);
+      const services = inventory.services.items;
+      const all = hostsOf(inventory, await optional("Kept drains", !cluster.isLeaderless && loadDrains(context, services, signal)));
+      return { shown: Loaded.from(all.items.filter(isShown), all), services };
+    },
+    view: ({ shown, services }) => [view(shown, services), asCommand(cluster.address, ["ls"], "/v1/registry/lookup")],
   };
 }
 
@@ -140,87 +121,87 @@ function hostsPage(context, title, isShown, view) {
  * Returns the kept drains that the user may read.
  *
  * @param {Context} context
- * @param {Inventory} inventory
+ * @param {Service[]} services
  * @param {AbortSignal} signal
- * @returns {Promise<any[]>}
  */
-async function loadDrains({ cluster, permissions }, { services }, signal) {
-  if (cluster.isLeaderless || !services) return [];
-
+async function loadDrains({ cluster, permissions }, services, signal) {
   const affected = services.filter(({ instances }) => instances.some(({ drain }) => drain?.host));
   const names = permissions.allow("READ", below("registry")) ? [""] : affected.map(({ name }) => name);
-  try {
-    const responses = await Promise.all(names.map((service) => cluster.call("/v1/registry/host-drains", { service }, signal)));
-    return responses.flatMap(({ drains = [] }) => drains);
-  } catch (error) {
-    if (error instanceof Failure && error.kind === "refused") return [];
-    throw error;
-  }
+  const responses = await Promise.all(names.map((service) => cluster.call("/v1/registry/host-drains", { service }, signal)));
+  return new Loaded(responses.flatMap(({ drains = [] }) => drains));
 }
 
-/** @param {Host} host */
-export function hostState(host) {
-  return conditionState(hostCondition(host));
+/**
+ * Returns the registered instances that the user may change.
+ *
+ * @param {Context} context
+ * @param {Host} host
+ */
+function writable({ permissions }, { instances }) {
+  return instances.filter(({ registration, absent }) => !absent && permissions.allow("WRITE", below("registry", { name: registration.service })));
+}
+
+/** @type {(context: Context, host: Host) => Child} */
+function limits({ cluster, permissions }, { isWhole }) {
+  if (!permissions.isRoot) return ` Only services and elections that ${cluster.user} may write are affected.`;
+  return !isWhole && ' Only what this page has loaded is affected; "tenure drain --host" finds everything.';
 }
 
 /**
  * @param {Context} context
  * @param {Host} host
- * @param {Inventory} inventory
- * @returns {Action[]}
+ * @param {Service[]} services
+ * @returns {Action}
  */
-function hostActions(context, { name, instances, drains, terms, elections }, { services = [], isCut }) {
-  const { cluster, permissions } = context;
-  if (isCut) return [];
-
+function draining(context, host, services) {
   // A drain that is not persistent ends with the process, so it is replaced.
-  const writable = instances.filter(({ registration, absent }) => !absent && permissions.allow("WRITE", below("registry", { name: registration.service })));
-  const undrained = new Set(writable.filter(({ drain }) => !drain?.persistent));
-  const drained = writable.filter(({ drain }) => drain && !drain.own);
-  const own = writable.filter(({ drain }) => drain?.own);
-  const kept = drains.filter(({ service }) => (service ? permissions.allow("WRITE", below("registry", { name: service })) : permissions.mayOperate(below("registry"))));
+  const undrained = new Set(writable(context, host).filter(({ drain }) => !drain?.persistent));
   const emptied = services.filter((service) => service.routable > 0 && service.instances.every((one) => !one.routable || undrained.has(one)));
-  const movable = [...elections].filter(([election]) => permissions.allow("WRITE", below("election", { name: election })));
-  const moves = movable.map(([election, names]) => /** @type {const} */ ([election, transferRequest(cluster, { name: election, leave_hosts: names })]));
-  const limited = !permissions.isRoot && ` Only services and elections that ${cluster.user} may write are affected.`;
+  const movable = new Map([...host.elections].filter(([name]) => context.permissions.allow("WRITE", below("election", { name }))));
+  const led = host.terms.map(({ name }) => name).filter((name) => movable.has(name));
+  return {
+    label: "Drain host",
+    isPermitted: undrained.size + led.length > 0,
+    seen: [[...undrained].map(instanceRequest), led, emptied.map(({ name }) => name)],
+    says: [
+      `${count(undrained.size, "instance")} on ${host.name} will receive no new traffic, with 5 minutes to finish in-flight work. Locks stay.`,
+      led.length > 0 && [" Leadership of ", listed(led, String), " will pass to other candidates."],
+      limits(context, host),
+      emptied.length > 0 && h("strong", {}, ` No other host serves ${emptied.map((service) => service.name).join(", ")}.`),
+    ],
+    fields: [REASON],
+    run: (attempt) => changeHost(attempt, "Started the drain of", [...undrained], drainChange(attempt.reason), movable),
+  };
+}
 
-  return [
-    {
-      label: "Drain host",
-      isPermitted: undrained.size > 0 || terms.some((one) => movable.some(([election]) => election === one.name)),
-      says: [
-        `${count(undrained.size, "instance")} on ${name} will receive no new traffic, with 5 minutes to finish in-flight work. Locks stay.`,
-        terms.length > 0 && [" Leadership of ", listed(terms, (one) => one.name), " will pass to other candidates."],
-        limited,
-        emptied.length > 0 && h("strong", {}, ` No other host serves ${emptied.map((service) => service.name).join(", ")}.`),
-      ],
-      fields: [REASON],
-      run: async ({ reason }) => {
-        const refusals = await changeAll(cluster, [...undrained], drainChange(reason));
-        const shown = new Set([...undrained].map(nameOf));
-        const { items } = await loadServices(context, AbortSignal.any([]));
-        const others = items.flatMap((service) => service.instances).filter((one) => one.hosts?.includes(name) && !one.drain && !one.absent && !shown.has(nameOf(one)));
-        const { moved, stuck } = await moveAll(cluster, moves);
-        const omissions = [...refusals, ...others.map((one) => `${nameOf(one)} was not in the form, and is not drained.`)];
-        return outcome("Drained", undrained.size + others.length, omissions, moved, stuck);
-      },
+/**
+ * @param {Context} context
+ * @param {Host} host
+ * @returns {Action}
+ */
+function undraining(context, host) {
+  const { permissions } = context;
+  const { own = [], drained = [] } = Object.groupBy(writable(context, host), ({ drain }) => (drain?.own ? "own" : drain ? "drained" : "serving"));
+  const kept = host.drains.filter(({ service }) => (service ? permissions.allow("WRITE", below("registry", { name: service })) : permissions.mayOperate(below("registry"))));
+  return {
+    label: "End host drain",
+    isPermitted: drained.length + kept.length > 0,
+    seen: [drained.map(instanceRequest), kept],
+    says: [
+      `${count(drained.length, "instance")} on ${host.name} will receive traffic again once healthy.`,
+      kept.length > 0 && " So will new ones.",
+      own.length > 0 && [" These were drained by their ID, and stay drained: ", listed(own, nameOf), "."],
+      limits(context, host),
+    ],
+    run: async (attempt) => {
+      for (const condition of kept) {
+        const { changed } = await attempt.call("/v1/registry/set-host-drain", { host: condition.host, service: condition.service, undrain: true, condition });
+        if (changed) throw new Error(`The kept drain of ${condition.host} has changed, so it stays, and so do the drains of the instances.`);
+      }
+      const result = await changeHost(attempt, "Ended the drain of", drained, { undrain: true }, new Map());
+      return own.length > 0 ? `${result} ${count(own.length, "other stays", "others stay")} drained.` : result;
     },
-    {
-      label: "End host drain",
-      isPermitted: drained.length + kept.length > 0,
-      says: [
-        `${count(drained.length, "instance")} on ${name} will receive traffic again once healthy.`,
-        kept.length > 0 && " So will new ones.",
-        own.length > 0 && [" These were drained by their ID, and stay drained: ", listed(own, nameOf), "."],
-        limited,
-      ],
-      run: async () => {
-        for (const one of kept) await cluster.call("/v1/registry/set-host-drain", { host: one.host, service: one.service, undrain: true });
-        const result = outcome("Ended the drain of", drained.length, await changeAll(cluster, drained, { undrain: true }));
-        return own.length > 0 ? `${result} ${count(own.length, "other stays", "others stay")} drained.` : result;
-      },
-    },
-  ];
+  };
 }
 
 /** @param {any} instance */
@@ -229,56 +210,37 @@ function nameOf({ registration: { service, id } }) {
 }
 
 /**
- * Changes each instance that is still as the reader saw it, and returns a sentence about each of the others.
+ * Changes each instance that is still as the reader saw it, moves the host's leaders, and checks its other elections.
+ * Words the outcome, and throws it if an instance or an election was left out.
  *
- * @param {import("../lib/cluster.js").Cluster} cluster
+ * @param {Attempt} attempt
+ * @param {string} verb
  * @param {any[]} instances
  * @param {object} change
- * @returns {Promise<string[]>}
+ * @param {Host["elections"]} elections
  */
-async function changeAll(cluster, instances, change) {
-  const refusals = [];
+async function changeHost(attempt, verb, instances, change, elections) {
+  const omissions = [];
   for (const one of instances) {
-    const { outcome, instance } = await setInstance(cluster, one, { ...change, for_host: true });
-    if (outcome === "MIN_AVAILABLE") refusals.push(`${one.registration.service} needs ${one.registration.id} for its minimum.`);
-    else if (outcome !== "SET" || instance?.drain?.own) refusals.push(`${nameOf(one)} has left or restarted, or its drain has changed.`);
+    const { outcome, instance } = await attempt.call("/v1/registry/set-instance", { ...instanceRequest(one), ...change, for_host: true });
+    if (outcome === "MIN_AVAILABLE") omissions.push(`${one.registration.service} needs ${one.registration.id} for its minimum.`);
+    else if (outcome !== "SET" || instance?.drain?.own) omissions.push(`${nameOf(one)} has left or restarted, or its drain has changed.`);
   }
-  return refusals;
-}
 
-/**
- * Moves a host's leaders, and checks its other elections. Returns a sentence about each move and each failure.
- *
- * @param {import("../lib/cluster.js").Cluster} cluster
- * @param {(readonly [string, object])[]} moves the elections with their requests
- * @returns {Promise<{moved: string[], stuck: string[]}>}
- */
-async function moveAll(cluster, moves) {
   const moved = [];
   const stuck = [];
-  for (const [name, request] of moves) {
+  for (const [name, hostNames] of elections) {
     try {
-      const leader = await transfer(cluster, request);
+      const leader = await transfer(attempt, { name, leave_hosts: hostNames });
       if (leader) moved.push(`${leader} is the leader of ${name}.`);
     } catch (error) {
-      if (!(error instanceof Error) || (error instanceof Failure && error.kind !== "refused")) throw error;
+      if (!(error instanceof Error) || attempt.signal.aborted || (error instanceof Failure && error.kind !== "refused")) throw error;
       stuck.push(`${name} still depends on this host. ${error.message}`);
     }
   }
-  return { moved, stuck };
-}
 
-/**
- * Words the outcome of a change of a host. Throws it if an instance or an election was left out.
- *
- * @param {string} verb
- * @param {number} total
- * @param {string[]} omissions about instances
- * @param {string[]} moved
- * @param {string[]} stuck about elections
- */
-function outcome(verb, total, omissions, moved = [], stuck = []) {
-  const result = [`${verb} ${total - omissions.length} of ${count(total, "instance")}.`, ...moved.slice(0, OMISSIONS_MAX)].join(" ");
-  if (omissions.length + stuck.length > 0) throw new Error([result, ...omissions.slice(0, OMISSIONS_MAX), ...stuck.slice(0, OMISSIONS_MAX)].join(" "));
+  const details = [moved, omissions, stuck].flatMap((sentences) => sentences.slice(0, OMISSIONS_MAX));
+  const result = [`${verb} ${instances.length - omissions.length} of ${count(instances.length, "instance")}.`, ...details].join(" ");
+  if (omissions.length + stuck.length > 0) throw new Error(result);
   return result;
 }

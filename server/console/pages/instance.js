@@ -1,17 +1,12 @@
 /** One instance of a service, and what can be done to it. */
 
-import { REASON } from "../lib/actions.js";
+import { REASON, requireUnchanged } from "../lib/actions.js";
 import { h } from "../lib/dom.js";
-import { reload } from "../lib/follow.js";
 import { below } from "../lib/keys.js";
-import { asCommand, chips, empty, facts, labelTexts, link, section, state, time, unbroken } from "../lib/parts.js";
+import { Loaded } from "../lib/loaded.js";
+import { asCommand, chips, facts, labelTexts, link, sessionLink, state, time, unbroken } from "../lib/parts.js";
 import { hostAndPort, instanceKind, instanceStates, loadServices, trafficShare } from "../lib/registry.js";
-import { Table } from "../lib/table.js";
 import { ago, count, hex, word } from "../lib/text.js";
-
-/** @typedef {import("../lib/dom.js").Child} Child */
-/** @typedef {import("../lib/actions.js").Action} Action */
-/** @typedef {import("../main.js").Context} Context */
 
 /** Instances whose checks are asked for at a time. */
 const CHECKS_MAX = 10_000;
@@ -20,71 +15,65 @@ const CHECKS_MAX = 10_000;
  * @param {Context} context
  * @param {string} service
  * @param {string} id
- * @returns {import("../main.js").Page}
+ * @returns {Page<Loaded<any>>}
  */
 export function instancePage(context, service, id) {
-  const { cluster, actions, redraw, changed } = context;
-  /** @type {any} */
-  let instance;
-  /** @type {any} */
-  let check;
-  /** @type {import("../lib/registry.js").Service | undefined} */
-  let known;
-  /** @type {Table<any>} */
-  const endpointTable = new Table(redraw, {
-    name: "Endpoints",
-    key: (endpoint) => JSON.stringify(endpoint),
-    columns: [
-      { title: "Address", class: "name", cell: (endpoint) => h("code", {}, unbroken(hostAndPort(endpoint))) },
-      { title: "Name", cell: ({ name }) => name },
-      { title: "Protocol", cell: ({ protocol }) => protocol },
-    ],
-  });
+  const { cluster, actions, permissions } = context;
+
+  /** @param {any} instance */
+  const present = (instance) => {
+    const { registration, share, stale, weight = 0, note, drain, health_since_unix_ms, protection, check } = instance;
+    const { zone, version, labels, session, remote } = registration;
+    const [host] = instance.hosts ?? [];
+    return [
+      h("p", { class: "summary" }, state(instanceKind(instance), instanceStates(instance).join(", ")), share > 0 ? ` Receives ${trafficShare(instance)} of the traffic.` : " Receives no traffic."),
+      facts([
+        ["Health changed", time(health_since_unix_ms)],
+        ["Mass-loss protection", stale && protection && ["keeps it until ", time(protection.until_unix_ms)]],
+        ["Host", host && link("hosts", host)],
+        ["Endpoints", addresses(instance, true)],
+        ["Note", note],
+        ["Latest check", checkState(check)],
+        ["Drain started", drain && [time(drain.since_unix_ms), drain.reason && `: ${drain.reason}`]],
+        ["Zone", zone],
+        ["Version", version],
+        ["Weight", weight],
+        ["Health source", remote ? "checks by the members" : session ? sessionLink(permissions, session, `session ${hex(session)}`) : "its own heartbeats"],
+        ["Labels", chips(labelTexts(labels))],
+      ]),
+      h("div", { key: "buttons" }, actions.buttons(id, ...instanceActions(context, instance))),
+      actions.form(id),
+    ];
+  };
   return {
     title: id,
     path: [h("a", { href: "#/services" }, "Services"), " / ", link("services", service)],
     worksWithoutLeader: true,
-    follow: (signal) =>
-      reload(cluster, signal, [below("registry", { name: service })], async () => {
-        const { items } = await loadServices(context, signal, [{ name: service }]);
-        [known] = items;
-        instance = known?.instances.find(({ registration }) => registration.id === id);
-        check = (await loadChecks(cluster, service, instance ? [instance] : [], signal)).get(id);
-        changed();
-      }),
-    view() {
-      if (!instance) return empty(`${id} is not registered in ${service}.`);
-      const { registration, share, stale, weight = 0, note, drain, health_since_unix_ms } = instance;
-      const { endpoints = [], zone, version, labels, session, remote } = registration;
-      const [host] = instance.hosts ?? [];
-      return [
-        h("p", { class: "summary" }, state(instanceKind(instance), instanceStates(instance).join(", ")), share > 0 ? ` Receives ${trafficShare(instance)} of the traffic.` : " Receives no traffic."),
-        facts([
-          ["Health changed", time(health_since_unix_ms)],
-          ["Mass-loss protection", stale && known?.protection && ["keeps it until ", time(known.protection.until_unix_ms)]],
-          ["Host", host && link("hosts", host)],
-          ["Note", note],
-          ["Latest check", checkState(check)],
-          ["Drain started", drain && [time(drain.since_unix_ms), drain.reason && `: ${drain.reason}`]],
-          ["Zone", zone],
-          ["Version", version],
-          ["Weight", weight],
-          ["Health source", remote ? "checks by the members" : session ? link("sessions", hex(session), `session ${hex(session)}`) : "its own heartbeats"],
-          ["Labels", chips(labelTexts(labels))],
-        ]),
-        h("div", { key: "buttons" }, instanceActions(context, instance).map((action) => actions.button(id, action))),
-        actions.form(id),
-        section("Endpoints", endpoints.length > 0 ? endpointTable.view(endpoints) : empty("None.")),
-        asCommand(cluster.address, ["show"], "/v1/registry/lookup", { services: { service } }, service),
-      ];
+    watches: [below("registry", { name: service })],
+    async load(signal) {
+      const services = await loadServices(context, signal, service);
+      const { instances = [], protection } = services.items[0] ?? {};
+      const found = instances.filter(({ registration }) => registration.id === id);
+      const check = (await loadChecks(cluster, service, found, signal)).get(id);
+      return Loaded.from(found.map((instance) => ({ ...instance, protection, check })), services);
     },
+    view: (loaded) => [
+      loaded.view(([instance]) => present(instance), `${id} is not registered in ${service}.`),
+      asCommand(cluster.address, ["show"], "/v1/registry/lookup", { services: { service } }, service),
+    ],
   };
+}
+
+/** @param {any} instance its endpoints are returned, with their names and protocols if it has several or `isDetailed` */
+export function addresses({ registration: { endpoints } }, isDetailed = false) {
+  const details = (/** @type {any} */ { name, protocol }) => (isDetailed || endpoints.length > 1) && h("span", { class: "quiet" }, ` ${[...new Set([name, protocol])].join(" ")}`);
+  return endpoints?.map((/** @type {any} */ one) => h("div", {}, h("code", {}, unbroken(hostAndPort(one))), details(one)));
 }
 
 /**
  * Loads the latest checks of the remote instances, by id. If that fails, a page goes on without them.
  *
- * @param {import("../lib/cluster.js").Cluster} cluster
+ * @param {Cluster} cluster
  * @param {string} service
  * @param {any[]} instances
  * @param {AbortSignal} signal
@@ -135,52 +124,55 @@ export function instanceState(instance) {
  * @param {any} instance
  * @returns {Action[]}
  */
-export function instanceActions({ cluster, permissions }, instance) {
+export function instanceActions({ permissions }, instance) {
   const { registration, health, drain, maintenance, absent, isLast } = instance;
   const { service, id, remote } = registration;
   const isPermitted = permissions.allow("WRITE", below("registry", { name: service }));
-  /** @type {(change: object, result: string) => Promise<string>} */
-  const set = async (change, result) => {
-    const { outcome, routable } = await setInstance(cluster, instance, change);
-    if (outcome === "SET") return `${id} ${result}.`;
-    if (outcome === "NOT_REGISTERED") throw new Error(`${id} is no longer registered. No changes were made.`);
+  /** @type {(attempt: Attempt, change: object, result: string) => Promise<string>} */
+  const set = async ({ call }, change, result) => {
+    const { outcome, routable } = await call("/v1/registry/set-instance", { ...instanceRequest(instance), ...change });
     if (outcome === "MIN_AVAILABLE") {
       throw new Error(`Only ${count(routable, "other instance")} would receive traffic, which is below the service's minimum. No changes were made.`);
     }
-    throw new Error(`${id} has restarted, or its drain has changed. No changes were made; review it and retry.`);
+    requireUnchanged(outcome === "SET");
+    return `${id} ${result}.`;
   };
 
+  const seen = [instanceRequest(instance), isLast];
   const warning = isLast && h("strong", {}, ` No other instance serves ${service}.`);
-  /** @type {Omit<Action, "isPermitted">} */
+  /** @type {Omit<Action, "isPermitted" | "seen">} */
   const draining = drain
-    ? { label: "End drain", says: `${id} will receive traffic again once it is healthy.`, run: () => set({ undrain: true }, "is no longer drained") }
+    ? { label: "End drain", says: `${id} will receive traffic again once it is healthy.`, run: (attempt) => set(attempt, { undrain: true }, "is no longer drained") }
     : {
         label: "Drain",
         says: [`${id} will receive no new traffic, and has 5 minutes to finish its in-flight work.`, warning],
         fields: [REASON],
-        run: ({ reason }) => set(drainChange(reason), "is draining"),
+        run: (attempt) => set(attempt, drainChange(attempt.reason), "is draining"),
       };
   const maintaining = {
     label: maintenance ? "End maintenance" : "Start maintenance",
     says: maintenance ? `${id} will receive traffic again once it is healthy.` : [`${id} will receive no new traffic until maintenance is ended.`, warning],
-    run: () => set({ maintenance: !maintenance }, maintenance ? "is no longer in maintenance" : "is in maintenance"),
+    run: (/** @type {Attempt} */ attempt) => set(attempt, { maintenance: !maintenance }, maintenance ? "is no longer in maintenance" : "is in maintenance"),
+  };
+  const removal = {
+    label: "Remove",
+    isDestructive: true,
+    says: `Removes ${id} from ${service}. It returns only if it is registered again.`,
+    run: (/** @type {Attempt} */ { call }) => call("/v1/registry/deregister", { service, id }).then(() => `${id} was removed.`),
   };
 
   // A process that still sends heartbeats would register again.
   const isDead = health === "HEALTH_LOST" || (remote && ["HEALTH_CRITICAL", "HEALTH_STARTING"].includes(health));
-  return [...(absent ? [] : [draining, maintaining]), ...(isDead || absent ? [removal(cluster, registration, health)] : [])].map((action) => ({ ...action, isPermitted }));
+  return [...(absent ? [] : [draining, maintaining]), ...(isDead || absent ? [removal] : [])].map((action) => ({ ...action, isPermitted, seen }));
 }
 
 /**
- * Changes an instance if it still has the incarnation and the drain that the reader saw.
+ * Returns the fields that let a change apply only to an instance with this incarnation and this drain.
  *
- * @param {import("../lib/cluster.js").Cluster} cluster
  * @param {any} instance
- * @param {object} change
  */
-export function setInstance(cluster, { registration: { service, id, incarnation }, drain }, change) {
-  const condition = { incarnation, drain_since_unix_ms: drain?.since_unix_ms };
-  return cluster.call("/v1/registry/set-instance", { service, id, condition, ...change });
+export function instanceRequest({ registration: { service, id, incarnation }, drain }) {
+  return { service, id, condition: { incarnation, drain_since_unix_ms: drain?.since_unix_ms } };
 }
 
 /**
@@ -190,27 +182,4 @@ export function setInstance(cluster, { registration: { service, id, incarnation 
  */
 export function drainChange(reason) {
   return { drain: { deadline_s: 300, reason, persistent: true } };
-}
-
-/**
- * @param {import("../lib/cluster.js").Cluster} cluster
- * @param {any} registration
- * @param {string} health as the reader saw it
- * @returns {Omit<Action, "isPermitted">}
- */
-function removal(cluster, { service, id, incarnation }, health) {
-  return {
-    label: "Remove",
-    isDestructive: true,
-    says: `Removes ${id} from ${service}. It returns only if it is registered again.`,
-    run: async () => {
-      // An operator's removal is unconditional, so check first that the instance has not recovered or restarted.
-      const { instances = [] } = await cluster.call("/v1/registry/lookup", { services: { service }, selector: { healths: [health] }, detail: true });
-      const isUnchanged = instances.some((/** @type {any} */ one) => one.registration.id === id && one.registration.incarnation === incarnation);
-      if (!isUnchanged) throw new Error(`${id} was modified concurrently. No changes were made.`);
-
-      await cluster.call("/v1/registry/deregister", { service, id });
-      return `${id} was removed.`;
-    },
-  };
 }

@@ -5,9 +5,6 @@ import { below } from "../lib/keys.js";
 import { link, state, time } from "../lib/parts.js";
 import { count } from "../lib/text.js";
 
-/** @typedef {import("../lib/dom.js").Child} Child */
-/** @typedef {import("../main.js").Context} Context */
-
 /** What the retirement of each kind of subject deletes. */
 const RETIRABLE = new Map([
   ["service", "its policy, its failed instances and their settings"],
@@ -41,30 +38,32 @@ export function problemRow(context, problem) {
   const anchor = kind === "member" ? h("a", { href: "#/members" }, name) : link(`${kind}s`, name);
   const text = message.startsWith(subject) ? [`${capitalize(kind)} `, anchor, message.slice(subject.length)] : capitalize(message);
   const advice = capitalize(remedy).split("`").map((part, index) => (index % 2 === 1 ? h("code", {}, part) : part));
+  const button = remedy.includes("`tenure retire ") && context.actions.buttons(`${code} ${name}`, retiring(context, problem));
 
   return h(
     "li",
-    { key: `${code} ${message}`, title: code },
+    { key: button ? `${code} ${name}` : `${code} ${message}`, title: code },
     severity === "error" ? state("bad", "Error") : state("doubtful", "Warning"),
     " ",
     h("div", {}, text, ". ", since && ["Since ", time(since), ". "], h("small", { class: "quiet" }, advice, ".", alias && ` In alerts: ${alias}.`), context.actions.form(`${code} ${name}`)),
-    remedy.includes("`tenure retire ") && context.actions.button(`${code} ${name}`, retiring(context, problem)),
+    button,
   );
 }
 
 /**
  * @param {Context} context
  * @param {any} problem
- * @returns {import("../lib/actions.js").Action}
+ * @returns {Action}
  */
-function retiring({ cluster, permissions }, { kind, name }) {
+function retiring({ permissions }, { kind, name, since_unix_ms: since = 0 }) {
   return {
     label: "Retire",
     isPermitted: permissions.mayOperate(kind === "host" ? below("registry") : below({ election: "election", service: "registry" }[String(kind)] ?? "lock", { name })),
     isDestructive: true,
+    seen: since,
     says: `Use this if the ${kind} ${name} is gone for good. It deletes ${RETIRABLE.get(kind)}.`,
-    run: async () => {
-      const { outcome, deleted } = await (kind === "election" ? cluster.call("/v1/elections/delete", { name }) : cluster.call("/v1/problems/retire", { [kind]: name }));
+    run: async ({ call }) => {
+      const { outcome, deleted } = await (kind === "election" ? call("/v1/elections/delete", { name }) : call("/v1/problems/retire", { [kind]: name }));
       if (kind === "election" ? !deleted : outcome === "IN_USE") throw new Error(`The ${kind} ${name} is still in use. No changes were made.`);
       return `The ${kind} ${name} was retired.`;
     },

@@ -1,56 +1,45 @@
-/** The list of jobs, and a job's latest run and schedule. The runs are recorded in the keys `once/<lock name>`. */
+/** The list of jobs, and a job's latest run, schedule and actions. The runs are recorded in the keys `once/<lock name>`. */
 
-import { Failure } from "../lib/cluster.js";
+import { REASON } from "../lib/actions.js";
 import { h } from "../lib/dom.js";
-import { reload } from "../lib/follow.js";
-import { bytes, starting, text } from "../lib/keys.js";
-import { URGENCY, asCommand, empty, facts, link, section, state, time } from "../lib/parts.js";
-import { condition, conditionOf, conditionState, problemsOf } from "../lib/problems.js";
+import { below, bytes, encode, starting, text } from "../lib/keys.js";
+import { Loaded, optional } from "../lib/loaded.js";
+import { URGENCY, asCommand, facts, link, section, state, time } from "../lib/parts.js";
+import { conditionState, problemsOf, withProblem } from "../lib/problems.js";
 import { Table } from "../lib/table.js";
-import { span, who, word } from "../lib/text.js";
-
-/** @typedef {import("../lib/dom.js").Child} Child */
-/** @typedef {import("../main.js").Context} Context */
+import { count, span, who, word } from "../lib/text.js";
 
 const PREFIX = "once/";
 /** Records that one list loads at most, for each readable range. */
 const JOBS_MAX = 2_000;
+const CUT = 'Not all jobs are loaded. Run "tenure ls jobs" to list all.';
 
 /**
  * @param {Context} context
- * @returns {import("../main.js").Page}
+ * @returns {Page<Loaded<any>>}
  */
 export function jobs(context) {
-  const { cluster, redraw, changed } = context;
-  /** @type {import("../lib/lists.js").List<any>} */
-  let known = { items: [], isCut: false };
-  const conditionOfJob = (/** @type {any} */ { name }) => condition("job", name, { kind: "good", text: "" });
+  const { cluster, redraw } = context;
   /** @type {Table<any>} */
   const table = new Table(redraw, {
     name: "Jobs",
     key: ({ name }) => name,
     sortBy: "Result",
-    filter: { label: "Filter by job, host or result", text: (job) => `${job.name} ${processOf(job)} ${job.state} ${conditionOfJob(job).text}` },
+    none: ["No jobs. ", h("code", {}, "tenure job serve NAME --cron @hourly -- COMMAND"), " runs one."],
+    filter: { label: "Filter by job, host or result", text: (job) => `${job.name} ${processOf(job)} ${jobCondition(job).text}` },
     columns: [
       { title: "Job", class: "name", cell: ({ name }) => link("jobs", name), order: ({ name }) => name },
       { title: "Last started", class: "tight", cell: (job) => time(job.started_unix_ms), order: (job) => Number(job.started_unix_ms ?? 0), isDescending: true },
       { title: "Process", cell: processOf, order: processOf },
       { title: "Next slot", class: "tight", cell: nextSlot, order: (job) => Number(job.status?.next_slots?.[0] ?? Infinity) },
-      { title: "Result", class: "wide", cell: jobResult, order: (job) => URGENCY[conditionOfJob(job).kind] },
+      { title: "Result", class: "wide", cell: jobResult, order: (job) => URGENCY[jobCondition(job).kind] },
     ],
   });
   return {
     title: "Jobs",
-    follow: (signal) =>
-      reload(cluster, signal, [], async () => {
-        known = await loadJobs(context, signal);
-        changed();
-      }, 2_500),
-    view: () => [
-      known.items.length > 0 ? table.view(known.items) : empty("No jobs. ", h("code", {}, "tenure job serve NAME --cron @hourly -- COMMAND"), " runs one."),
-      known.isCut && h("p", { class: "quiet" }, 'Not all jobs are shown. Run "tenure ls jobs" to list all.'),
-      asCommand(cluster.address, ["ls", "jobs"], "/v3/kv/range", starting(new TextEncoder().encode(PREFIX))),
-    ],
+    every: 2_500,
+    load: (signal) => loadJobs(context, signal),
+    view: (loaded) => [table.view(loaded), asCommand(cluster.address, ["ls", "jobs"], "/v3/kv/range", starting(new TextEncoder().encode(PREFIX)))],
   };
 }
 
@@ -61,45 +50,46 @@ export function jobs(context) {
  * @param {Context} context
  * @param {AbortSignal} signal
  * @param {string} [name]
- * @returns {Promise<import("../lib/lists.js").List<any>>}
+ * @returns {Promise<Loaded<any>>}
  */
-export async function loadJobs({ cluster, permissions }, signal, name) {
-  const inspect = (/** @type {string} */ name) => cluster.call("/v1/jobs/inspect", { name }, signal).catch(unlessRefused);
+export async function loadJobs(context, signal, name) {
+  const { cluster, permissions } = context;
   if (name !== undefined) {
-    const { run, schedule: status } = await inspect(name);
-    return { items: run || status ? [{ name, ...run, status }] : [], isCut: false };
+    const { run, schedule: status } = await cluster.call("/v1/jobs/inspect", { name }, signal);
+    return new Loaded(run || status ? [{ name, ...run, status }] : []);
   }
 
+  const records = starting(new TextEncoder().encode(PREFIX));
+  const gaps = [permissions.gap(records), permissions.gap(below("lock"))];
   const found = new Map();
-  let isCut = false;
-  for (const range of permissions.readable(starting(new TextEncoder().encode(PREFIX)))) {
-    const { kvs = [], more = false } = await cluster.call("/v3/kv/range", { ...range, limit: JOBS_MAX }, signal).catch(unlessRefused);
+  for (const range of permissions.readable(records)) {
+    const { kvs = [], more } = await cluster.call("/v3/kv/range", { ...range, limit: JOBS_MAX }, signal);
     for (const job of kvs.flatMap(decode)) {
       // Only the server knows whether a started run still holds its lock.
-      found.set(job.name, job.state === "STARTED" ? { ...job, ...(await inspect(job.name)).run } : job);
+      const [inspected] = job.state === "STARTED" ? (await optional("The job", loadJobs(context, signal, job.name))).items : [];
+      found.set(job.name, { ...job, ...inspected });
     }
-    isCut ||= more;
+    gaps.push(more && CUT);
   }
 
-  let after = "";
-  let count = 0;
-  do {
-    const { schedules = [], next = "" } = await cluster.call("/v1/jobs/schedules", { after }, signal);
-    for (const status of schedules) found.set(status.name, { name: status.name, ...found.get(status.name), status });
-    count += schedules.length;
-    after = next;
-  } while (after && count < JOBS_MAX);
-  return { items: [...found.values()], isCut: isCut || after !== "" };
+  const schedules = await optional("Schedules", loadSchedules(context, signal));
+  for (const status of schedules.items) found.set(status.name, { name: status.name, ...found.get(status.name), status });
+  return new Loaded([...found.values()], ...gaps, ...schedules.gaps);
 }
 
 /**
- * Ignores a missing permission or an invalid name.
- *
- * @param {unknown} error
+ * @param {Context} context
+ * @param {AbortSignal} signal
  */
-function unlessRefused(error) {
-  if (error instanceof Failure && (error.kind === "denied" || error.kind === "refused")) return {};
-  throw error;
+async function loadSchedules({ cluster }, signal) {
+  const all = [];
+  let after = "";
+  do {
+    const { schedules = [], next = "" } = await cluster.call("/v1/jobs/schedules", { after }, signal);
+    all.push(...schedules);
+    after = next;
+  } while (after && all.length < JOBS_MAX);
+  return new Loaded(all, after !== "" && CUT);
 }
 
 /**
@@ -139,29 +129,86 @@ function nextSlot({ status }) {
 }
 
 /**
- * Returns the state of a job's latest run, with the cause of a failure and a mark if the next is late.
+ * Returns the state of a job's latest run, with the cause of a failure, and any other problem of the job.
  *
  * @param {any} job
+ * @returns {Condition}
+ */
+function jobCondition({ name, state: result, error, exit_code }) {
+  if (!result) return withProblem("job", name, { kind: "idle", text: "never run" });
+  if (result !== "FAILED" && result !== "INTERRUPTED") return withProblem("job", name, { kind: "good", text: word(result) });
+
+  const detail = result === "INTERRUPTED" ? "result unknown" : error || (Number(exit_code) ? `exit code ${exit_code}` : "");
+  const isLate = problemsOf("job", name).some(({ code }) => code === "job-overdue");
+  return { kind: "bad", text: `${word(result)}${detail && `: ${detail}`}${isLate ? " (overdue)" : ""}` };
+}
+
+/** @param {any} job */
+export function jobResult(job) {
+  return conditionState(jobCondition(job));
+}
+
+/**
+ * @param {Context} context
+ * @param {string} name
+ * @param {Loaded<any>} loaded has at most one job
  * @returns {Child}
  */
-export function jobResult({ name, state: result, error, exit_code }) {
-  const problems = problemsOf("job", name);
-  const delays = problems.filter(({ code }) => code !== "job-failed");
-  const detail = result === "INTERRUPTED" ? "result unknown" : error || (Number(exit_code) ? `exit code ${exit_code}` : "");
+export function jobView(context, name, loaded) {
+  const { actions } = context;
+  return loaded.view(
+    ([job]) => [
+      h("p", { key: "job", class: "summary" }, "Last run: ", jobResult(job)),
+      lastRun(job),
+      job.status && h("div", { key: "buttons" }, actions.buttons("job", ...jobActions(context, job))),
+      actions.form("job"),
+      scheduleOf(job),
+    ],
+    `No run of a job named ${name} is recorded.`,
+  );
+}
 
-  const marks = delays.map((problem) => [conditionState(conditionOf(problem)), " "]);
-  if (!result) return [marks, state("idle", "never run")];
-
-  const isRecovering = result === "RUNNING" && delays.length < problems.length;
-  const shown = isRecovering ? state("doubtful", "running after a failure") : state(["FAILED", "INTERRUPTED"].includes(result) ? "bad" : "good", word(result));
-  return [marks, shown, detail && `: ${detail}`];
+/**
+ * Returns the actions for a job with a schedule. Its version changes with each of them.
+ *
+ * @param {Context} context
+ * @param {any} job
+ * @returns {Action[]}
+ */
+function jobActions({ permissions }, { name, state: result, status: { version = "0", pause, manual_run, runner_count } }) {
+  const record = { key: encode(`${PREFIX}${name}`) };
+  const isPermitted = permissions.allow("WRITE", below("lock", { name })) && permissions.allow("READ", record) && permissions.allow("WRITE", record);
+  const isRunning = result === "RUNNING";
+  return [
+    {
+      label: "Trigger",
+      isPermitted: isPermitted && Number(runner_count) > 0 && !manual_run,
+      seen: [version, isRunning],
+      says: `Starts an extra run of ${name} ${isRunning ? "once the current run has ended" : "now"}. ${count(runner_count, "runner waits", "runners wait")} for it.${pause ? " The job stays paused." : ""}`,
+      run: async ({ call, id }) => {
+        await call("/v1/jobs/trigger", { name, condition: { version, request_id: id } });
+        return `${name} was triggered.`;
+      },
+    },
+    {
+      label: pause ? "Resume" : "Pause",
+      isPermitted,
+      seen: version,
+      says: pause ? `${name} will run again at its next slot. The slots of the pause are not made up for.` : `No slot of ${name} will start until it is resumed. A run in progress continues.`,
+      fields: pause ? [] : [REASON],
+      run: async ({ call, id, by, reason }) => {
+        await call("/v1/jobs/pause", { name, condition: { version, request_id: id }, paused: !pause, by, reason });
+        return `${name} was ${pause ? "resumed" : "paused"}.`;
+      },
+    },
+  ];
 }
 
 /**
  * @param {any} job
  * @returns {Child}
  */
-export function lastRun(job) {
+function lastRun(job) {
   if (!job.state) return undefined;
   const { started_unix_ms: started, finished_unix_ms: finished, overdue_unix_ms: overdue } = job;
   return facts([
@@ -182,7 +229,7 @@ export function lastRun(job) {
  * @param {any} job
  * @returns {Child}
  */
-export function scheduleOf({ status }) {
+function scheduleOf({ status }) {
   if (!status) return undefined;
   const { schedule = {}, pause, next_times = [], runners = [], runner_count = 0 } = status;
   const unlisted = runner_count - runners.length;

@@ -1,14 +1,14 @@
 /** One key with its value, its editor and its earlier versions. */
 
+import { requireUnchanged } from "../lib/actions.js";
 import { h } from "../lib/dom.js";
-import { editable } from "../lib/editable.js";
+import { displayed, editable } from "../lib/editable.js";
 import { Editor, changes } from "../lib/editor.js";
 import { INTERNAL, bytes, encode, legible, parsed, text } from "../lib/keys.js";
-import { empty, facts, link, section, time } from "../lib/parts.js";
-import { hex, messageOf, size } from "../lib/text.js";
-
-/** @typedef {import("../lib/dom.js").Child} Child */
-/** @typedef {import("../main.js").Context} Context */
+import { Loaded } from "../lib/loaded.js";
+import { facts, link, section, sessionLink, time } from "../lib/parts.js";
+import { Task } from "../lib/task.js";
+import { messageOf, size } from "../lib/text.js";
 
 /** Bytes of a value that is no text that are shown. */
 const BYTES_MAX = 1_024;
@@ -19,16 +19,17 @@ const BYTES_MAX = 1_024;
  * @param {boolean} isFolder whether the page is mainly that of a folder, so that a missing key is normal
  */
 export function keyPart(context, name, isFolder) {
-  const { cluster, actions, permissions, redraw } = context;
+  const { cluster, actions, permissions } = context;
   const key = parsed(name);
   const isInternal = name.startsWith(INTERNAL);
   const editor = new Editor(context, name, false);
+  const task = new Task(context);
   /** @type {{record: any, size: number, shown: string, author?: string, type?: string} | undefined} */
   let current;
   /** @type {{mod_revision: string} | undefined} the deletion of a missing key, as a version without a value */
   let deletion;
   let modified = 0;
-  /** @type {{record: any, changes: Child, newer: string}[]} */
+  /** @type {{record: any, whole: string, changes: Child, newer: string}[]} */
   let earlier = [];
   /** Why there is no further earlier version. */
   let end = "";
@@ -37,26 +38,18 @@ export function keyPart(context, name, isFolder) {
   const decoded = async (record, signal) => (isInternal && record.key ? (await cluster.call("/ui/decode", { records: [record] }, signal)).records[0] : {});
 
   const oldest = () => earlier.at(-1)?.record ?? current?.record ?? deletion;
-  const loadEarlier = async () => {
+  /** @param {Requests} requests */
+  const loadEarlier = async (requests) => {
     const newer = oldest();
-    try {
-      const revision = String(BigInt(newer.mod_revision) - 1n);
-      const { kvs: [record] = [] } = await cluster.call("/v3/kv/range", { key: encode(key), revision, serializable: true });
-      if (record) {
-        const [before = "", after = ""] = await Promise.all([record, newer].map(async (one) => comparable(one, await decoded(one))));
-        if (newer === oldest()) earlier = [...earlier, { record, changes: changes(before, after), newer: newer.mod_revision }];
-      } else {
-        end = "The key did not exist before this version.";
-      }
-    } catch (error) {
-      end = messageOf(error).includes("compacted") ? "Earlier versions have been compacted." : messageOf(error);
-    }
-    redraw();
+    const record = await versionBefore(requests, encode(key), newer.mod_revision);
+    if (newer !== oldest()) return;
+    if (typeof record === "string") return void (end = record);
+
+    const [whole = "", after = ""] = await Promise.all([record, newer].map(async (one) => comparable(one, await decoded(one, requests.signal))));
+    earlier = [...earlier, { record, whole, changes: changes(whole, after), newer: newer.mod_revision }];
   };
 
   return {
-    exists: () => current !== undefined,
-
     /** @param {AbortSignal} signal */
     async load(signal) {
       const { kvs: [record] = [] } = await cluster.call("/v3/kv/range", { key: encode(key), serializable: cluster.isLeaderless }, signal);
@@ -76,15 +69,19 @@ export function keyPart(context, name, isFolder) {
 
     /** @returns {Child} */
     view() {
+      const onclick = () => void task.run(loadEarlier, (error) => `Cannot load the earlier version: ${messageOf(error)}.`);
       const history = section(
         "History",
-        earlier.map((version) => [h("h3", {}, `From revision ${version.record.mod_revision} to ${version.newer}`), version.changes]),
-        end ? h("p", { class: "quiet" }, end) : h("p", {}, h("button", { type: "button", onclick: loadEarlier }, "Show an earlier version")),
+        earlier.map(({ record, whole, newer, changes: difference }) => [
+          h("h3", {}, record.key ? `From revision ${record.mod_revision} to ${newer}` : `Deleted at revision ${record.mod_revision}, and created again at ${newer}`),
+          record.key && [difference, h("details", {}, h("summary", {}, `The whole value at revision ${record.mod_revision}`), h("pre", { tabindex: 0 }, whole))],
+        ]),
+        end ? h("p", { class: "quiet" }, end) : h("div", {}, task.view("Show an earlier version", { type: "button", onclick })),
       );
       if (!current) {
-        const missing = empty("Key not found. ", deletion && `It was deleted at revision ${deletion.mod_revision}. `, link("keys", `${name}/`, "Open it as a folder"), ".");
+        const missing = ["Key not found. ", deletion && `It was deleted at revision ${deletion.mod_revision}. `, link("keys", `${name}/`, "Open it as a folder"), "."];
         // A draft outlasts its key.
-        return [!isFolder && missing, editor.form(), deletion && history];
+        return [!isFolder && new Loaded([]).view(String, missing), editor.form(), deletion && history];
       }
 
       const { record, author, type } = current;
@@ -96,19 +93,54 @@ export function keyPart(context, name, isFolder) {
           ["Modified at revision", record.mod_revision],
           ["Created at revision", record.create_revision],
           ["Version", record.version],
-          ["Lease", record.lease && link("sessions", hex(record.lease))],
+          ["Lease", record.lease && sessionLink(permissions, record.lease)],
           ["Size", size(current.size)],
         ]),
         type && h("p", {}, `Internal value of type ${type}. Only the server can write it.`),
         editor.form() ?? [
           h("pre", { class: "value", tabindex: 0 }, current.shown || "(empty)"),
-          isWritable && h("div", { key: "buttons" }, editor.button(record), actions.button("key", deleting(context, key, record))),
+          isWritable && h("div", { key: "buttons" }, editor.button(record), actions.buttons("key", deleting(key, record))),
           actions.form("key"),
         ],
         history,
       ];
     },
   };
+}
+
+/**
+ * Returns the version of a key before a revision, or else why there is none. A deletion has only its `mod_revision`.
+ *
+ * @param {Requests} requests
+ * @param {string} key in base64
+ * @param {string} revision of a change of the key
+ * @returns {Promise<any>}
+ */
+async function versionBefore({ call, stream }, key, revision) {
+  const compacted = "Any earlier version has been compacted.";
+  try {
+    const { kvs: [record] = [] } = await call("/v3/kv/range", { key, revision: String(BigInt(revision) - 1n), serializable: true });
+    if (record) return record;
+  } catch (error) {
+    if (messageOf(error).includes("compacted")) return compacted;
+    throw error;
+  }
+
+  // The key was created at this revision. Only its events show whether it had been deleted before.
+  for (let start = "1"; ; ) {
+    let deletion;
+    for await (const { events = [], compact_revision } of stream("/v3/watch", { create_request: { key, start_revision: start } })) {
+      if (BigInt(compact_revision ?? 0) > BigInt(revision)) return compacted;
+      if (compact_revision) {
+        start = compact_revision;
+        break;
+      }
+      for (const { kv } of events) {
+        if (kv.mod_revision === revision) return deletion ?? (start === "1" ? "The key did not exist before this version." : compacted);
+        deletion = { mod_revision: kv.mod_revision };
+      }
+    }
+  }
 }
 
 /**
@@ -119,7 +151,7 @@ export function keyPart(context, name, isFolder) {
  * @returns {string}
  */
 function comparable(record, { type, value }) {
-  return type ? JSON.stringify(value, null, 2) : indented(editable(bytes(record.value)).text);
+  return type ? JSON.stringify(value, null, 2) : indented(displayed(editable(bytes(record.value)).exact));
 }
 
 /**
@@ -159,21 +191,21 @@ function indented(written) {
 }
 
 /**
- * @param {Context} context
  * @param {Uint8Array} key
  * @param {any} record
- * @returns {import("../lib/actions.js").Action}
+ * @returns {Action}
  */
-function deleting({ cluster }, key, record) {
+function deleting(key, record) {
   return {
     label: "Delete",
     isPermitted: true,
     isDestructive: true,
-    says: `Deletes ${legible(key)} unless it is modified concurrently. Its value stays readable until history is compacted.`,
-    run: async () => {
+    seen: record.mod_revision,
+    says: `Deletes ${legible(key)}. Its value stays readable until history is compacted.`,
+    run: async ({ call }) => {
       const compare = [{ key: encode(key), target: "MOD", mod_revision: record.mod_revision }];
-      const { succeeded } = await cluster.call("/v3/kv/txn", { compare, success: [{ request_delete_range: { key: encode(key) } }] });
-      if (!succeeded) throw new Error(`${legible(key)} was modified concurrently. No changes were made; review it and retry.`);
+      const { succeeded } = await call("/v3/kv/txn", { compare, success: [{ request_delete_range: { key: encode(key) } }] });
+      requireUnchanged(succeeded);
       return `${legible(key)} was deleted.`;
     },
   };

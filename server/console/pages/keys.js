@@ -2,15 +2,12 @@
 
 import { h } from "../lib/dom.js";
 import { Editor } from "../lib/editor.js";
-import { reload } from "../lib/follow.js";
-import { after, bytes, encode, legible, parsed, shown, starting, text } from "../lib/keys.js";
-import { asCommand, empty, link, time } from "../lib/parts.js";
+import { after, bytes, encode, legible, parsed, starting, text } from "../lib/keys.js";
+import { Loaded } from "../lib/loaded.js";
+import { asCommand, link, time } from "../lib/parts.js";
 import { Table } from "../lib/table.js";
 import { count, size } from "../lib/text.js";
 import { keyPart } from "./key.js";
-
-/** @typedef {import("../lib/dom.js").Child} Child */
-/** @typedef {import("../main.js").Context} Context */
 
 /** Keys in one answer. */
 const PAGE = 500;
@@ -34,12 +31,13 @@ const SLASH = 0x2f;
 
 /**
  * @param {Context} context
- * @param {string} name a key, or a folder if it is empty or ends with `/`
- * @returns {import("../main.js").Page}
+ * @param {string} typed a key, or a folder if it is empty or ends with `/`
+ * @returns {Page<void>} its parts keep their own data
  */
-export function keys(context, name) {
-  const { cluster, permissions, changed } = context;
-  const key = parsed(name);
+export function keys(context, typed) {
+  const { cluster, permissions } = context;
+  const key = parsed(typed);
+  const name = legible(key);
   const isFolder = name === "" || name.endsWith("/");
   const range = isFolder ? starting(key) : { key: encode(key) };
   // A shell cannot pass every byte.
@@ -49,16 +47,15 @@ export function keys(context, name) {
   const single = keyPart(context, name, isFolder);
   const folder = isFolder ? folderPart(context, name) : undefined;
   return {
-    title: legible(key) || "Keys",
+    title: name || "Keys",
     path: name !== "" && path(name),
     worksWithoutLeader: true,
-    follow: (signal) =>
-      reload(cluster, signal, permissions.readable(range), async () => {
-        await folder?.load(signal);
-        if (!isFolder || (name !== "" && permissions.allow("READ", { key: encode(key) }))) await single.load(signal);
-        changed();
-      }),
-    view: () => [single.view(), folder?.view(single.exists()), asCommand(cluster.address, command, "/v3/kv/range", range, argument)],
+    watches: permissions.readable(range),
+    async load(signal) {
+      await folder?.load(signal);
+      if (!isFolder || (name !== "" && permissions.allow("READ", { key: encode(key) }))) await single.load(signal);
+    },
+    view: () => [single.view(), folder?.view(), asCommand(cluster.address, command, "/v3/kv/range", range, argument)],
   };
 }
 
@@ -70,7 +67,7 @@ export function keys(context, name) {
  */
 function path(name) {
   const folders = name.split(/(?<=\/)/u).slice(0, -1);
-  const links = folders.map((folder, at) => link("keys", folders.slice(0, at + 1).join(""), legible(parsed(folder))));
+  const links = folders.map((folder, at) => link("keys", folders.slice(0, at + 1).join(""), folder));
   return [h("a", { href: "#/keys" }, "All keys"), links.length > 0 && " › ", links];
 }
 
@@ -95,11 +92,12 @@ function folderPart(context, name) {
   /** @type {Table<Entry>} */
   const table = new Table(redraw, {
     name: "Keys",
-    key: ({ key }) => shown(key),
+    key: ({ key }) => encode(key),
+    none: "No keys below this prefix.",
     sortBy: "Key",
     filter: { label: "Filter this folder", text: nameOf },
     columns: [
-      { title: "Key", class: "name", cell: (entry) => link("keys", shown(entry.key), nameOf(entry)), order: (entry) => `${entry.keys ? 0 : 1} ${nameOf(entry)}` },
+      { title: "Key", class: "name", cell: (entry) => link("keys", legible(entry.key), nameOf(entry)), order: (entry) => `${entry.keys ? 0 : 1} ${nameOf(entry)}` },
       {
         title: "Value",
         class: "bare wide preview",
@@ -119,19 +117,14 @@ function folderPart(context, name) {
       times = new Map(revisions.map((revision, index) => [revision, applied[index]]));
       previews = await loadPreviews(cluster, visible.filter((entry) => entry.keys === 0), previews, signal);
     },
-    /** @param {boolean} isKey whether the folder's own name is a key too */
-    view(isKey) {
+    view() {
       const more = () => {
         limit += ENTRIES;
         refresh();
       };
       const create = permissions.creatable(starting(folder)) && editor.button();
-      const none = `No ${isKey ? "other " : ""}keys with this prefix.`;
-      return [
-        editor.form(),
-        entries.length > 0 ? table.view(entries, create) : [empty(none), create],
-        isCut && h("button", { type: "button", onclick: more }, `Only the first ${count(entries.length, "entry", "entries")} are loaded. Load more`),
-      ];
+      const gaps = [permissions.gap(starting(folder)), isCut && `Only the first ${count(entries.length, "entry", "entries")} are loaded.`];
+      return [editor.form(), table.view(new Loaded(entries, ...gaps), create), isCut && h("button", { type: "button", onclick: more }, "Load more")];
     },
   };
 }
@@ -203,7 +196,7 @@ function versionOf({ key, revision }) {
 /**
  * Loads the start of the values that are not known yet. Large values take several calls of this function.
  *
- * @param {import("../lib/cluster.js").Cluster} cluster
+ * @param {Cluster} cluster
  * @param {Entry[]} entries
  * @param {Map<string, string>} known
  * @param {AbortSignal} signal

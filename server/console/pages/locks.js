@@ -1,34 +1,29 @@
-/** The list of locks, and one lock with its holders, its queue and its job's latest run. */
+/** The list of locks, and one lock with its holders, its queue and its job. */
 
-import { REASON } from "../lib/actions.js";
+import { REASON, requireUnchanged } from "../lib/actions.js";
 import { h } from "../lib/dom.js";
-import { reload } from "../lib/follow.js";
 import { History } from "../lib/history.js";
 import { below } from "../lib/keys.js";
-import { loadLocks } from "../lib/lists.js";
-import { asCommand, empty, facts, link, section, state } from "../lib/parts.js";
+import { loadAll } from "../lib/lists.js";
+import { Loaded, optional } from "../lib/loaded.js";
+import { asCommand, facts, link, section, sessionLink } from "../lib/parts.js";
+import { conditionState, withProblem } from "../lib/problems.js";
 import { Table } from "../lib/table.js";
-import { ago, count, hex, now, span, successorWait, who } from "../lib/text.js";
-import { jobResult, lastRun, loadJobs, scheduleOf } from "./jobs.js";
-
-/** @typedef {import("../lib/dom.js").Child} Child */
-/** @typedef {import("../main.js").Context} Context */
-/** @typedef {import("../main.js").Page} Page */
+import { ago, count, now, span, successorWait, who } from "../lib/text.js";
+import { jobView, loadJobs } from "./jobs.js";
 
 /**
  * @param {Context} context
- * @returns {Page}
+ * @returns {Page<Loaded<any>>}
  */
 export function locks(context) {
-  const { cluster, permissions, redraw, changed } = context;
-  /** @type {any[]} */
-  let known = [];
-  let isCut = false;
+  const { cluster, permissions, redraw } = context;
   /** @type {Table<any>} */
   const table = new Table(redraw, {
     name: "Locks",
     key: ({ name }) => name,
     sortBy: "Waiting",
+    none: ["No locks with holders or waiters. ", h("code", {}, "tenure lock NAME -- COMMAND"), " acquires a lock."],
     filter: { label: "Filter by name or holder", text: (one) => `${one.name} ${holderNames(one)}` },
     columns: [
       { title: "Lock", class: "name", cell: ({ name }) => link("locks", name), order: ({ name }) => name },
@@ -40,18 +35,9 @@ export function locks(context) {
   });
   return {
     title: "Locks",
-    follow: (signal) =>
-      reload(cluster, signal, permissions.scopes("lock").map((scope) => below("lock", scope)), async () => {
-        ({ items: known, isCut } = await loadLocks(context, signal));
-        changed();
-      }),
-    view() {
-      return [
-        known.length > 0 ? table.view(known) : empty("No locks with holders or waiters. ", h("code", {}, "tenure lock NAME -- COMMAND"), " acquires a lock."),
-        isCut && h("p", { class: "quiet" }, `Showing the first ${known.length}. Run "tenure ls locks" to list all.`),
-        asCommand(cluster.address, ["ls", "locks"], "/v1/locks/list"),
-      ];
-    },
+    watches: permissions.ranges("lock"),
+    load: (signal) => loadAll(context, signal, "lock"),
+    view: (loaded) => [table.view(loaded), asCommand(cluster.address, ["ls", "locks"], "/v1/locks/list")],
   };
 }
 
@@ -60,62 +46,67 @@ export function holderNames({ holders = [] }) {
   return holders.map((/** @type {any} */ { labels, owner_id }) => who(labels, owner_id)).join(" ");
 }
 
-/**
- * @param {any} lock
- * @returns {Child}
- */
+/** @param {any} lock */
 export function lockState(lock) {
-  const first = lock.holders?.[0];
-  if (lock.delay) return state("doubtful", `free in ${span(Number(lock.delay.remaining_s ?? -1))}; holder ${lock.delay.lost_owner_id} was lost`);
-  const [revoked] = lock.revoked ?? [];
-  if (revoked && !first) return state("doubtful", `revoked, waiting for ${who(revoked.labels, revoked.owner_id)} to stop`);
-  if (!first) return state("idle", "grant pending");
-  const more = Number(lock.holder_count) - 1;
-  const others = more > 0 ? ` and ${more.toLocaleString("en")} more` : "";
-  const permits = lock.mode === "LOCK_MODE_PERMITS" ? ` (${lock.permits_used} of ${lock.capacity} permits)` : "";
-  const verb = lock.mode === "LOCK_MODE_SHARED" ? "shared by" : "held by";
-  return state("good", `${verb} ${who(first.labels, first.owner_id)}${others}${permits}`);
+  return conditionState(withProblem("lock", lock.name, ownCondition(lock)));
 }
 
-/** @type {import("../main.js").Opener} */
-export const job = (context, name) => lock(context, name, true);
+/**
+ * @param {any} lock
+ * @returns {Condition}
+ */
+function ownCondition({ delay, holders: [first] = [], revoked: [revoked] = [], holder_count, mode, permits_used = 0, capacity }) {
+  if (delay) return { kind: "doubtful", text: delayText(delay) };
+  if (revoked && !first) return { kind: "doubtful", text: `revoked, waiting for ${who(revoked.labels, revoked.owner_id)} to stop` };
+  if (!first) return { kind: "idle", text: "grant pending" };
+
+  const more = Number(holder_count) - 1;
+  const others = more > 0 ? ` and ${more.toLocaleString("en")} more` : "";
+  const permits = capacity ? ` (${permits_used} of ${capacity} permits)` : "";
+  return { kind: "good", text: `${mode === "LOCK_MODE_SHARED" ? "shared by" : "held by"} ${who(first.labels, first.owner_id)}${others}${permits}` };
+}
+
+/**
+ * Describes a lock delay. One that follows a recovery, or that an older member has started, names no holder.
+ *
+ * @param {any} delay
+ * @param {number} [passed] seconds since it was loaded
+ */
+function delayText({ remaining_s = 0, lost_owner_id: owner, how }, passed = 0) {
+  const rest = remaining_s < 0 ? "" : ` for another ${span(Math.max(0, remaining_s - passed))}`;
+  return `lock delay${rest}${owner ? `, because holder ${owner} was ${how === "BROKEN" ? "revoked" : "lost"}` : ""}`;
+}
 
 /**
  * @param {Context} context
  * @param {string} name
  * @param {boolean} [isJob] whether the reader expects a job
- * @returns {Page}
+ * @returns {Page<any>}
  */
 export function lock(context, name, isJob = false) {
-  const { cluster, changed } = context;
-  /** @type {any} */
-  let told = {};
-  let since = 0;
-  /** @type {any} */
-  let job;
+  const { cluster } = context;
   const body = { name, limit: 1_000 };
-  const passed = () => Math.max(0, now() - since) / 1_000;
-  const holderList = holderTable(context, name, () => told, passed);
-  const queue = queueTable(context, name, () => told.waiters);
+  const holderList = holderTable(context, name);
+  const queue = queueTable(context, name);
   const history = new History(context, name, ["LOCK", "JOB"]);
   return {
     title: name,
-    follow: (signal) =>
-      reload(cluster, signal, [below("lock", { name })], async () => {
-        told = await cluster.call("/v1/locks/inspect", body, signal);
-        since = now();
-        [job] = (await loadJobs(context, signal, name)).items;
-        await history.load(signal);
-        changed();
-      }),
-    view() {
-      const { lock, holders = [], waiters = [], policy = {} } = told;
+    watches: [below("lock", { name })],
+    async load(signal) {
+      const [jobs] = await Promise.all([optional("The job", loadJobs(context, signal, name)), history.load(signal)]);
+      const told = { ...(await cluster.call("/v1/locks/inspect", body, signal)), loadedAt: now() };
+      const rows = (/** @type {any[]} */ owners = []) =>
+        new Loaded(owners.map((owner, index) => ({ ...owner, told, position: index + 1 })), owners.length === body.limit && `Only the first ${body.limit} are loaded.`);
+      return { told, jobs, holders: rows(told.holders), waiters: rows(told.waiters) };
+    },
+    view({ told, jobs, holders, waiters }) {
+      const { lock = {}, policy = {} } = told;
+      const hasJob = isJob || jobs.items.length > 0;
       return [
-        job && [h("p", { key: "job", class: "summary" }, "Last run: ", jobResult(job)), lastRun(job), scheduleOf(job)],
-        isJob && !job && empty(`No run of a job named ${name} is recorded.`),
-        (!(job || isJob) || holders.length > 0 || lock?.delay || lock?.revoked) && h("p", { key: "lock", class: "summary" }, why(name, told, passed())),
-        holders.length > 0 && section("Held by", holderList.view(holders)),
-        waiters.length > 0 && section(`Queue: ${count(lock?.waiter_count, "waiter")}`, queue.view(waiters)),
+        hasJob && jobView(context, name, jobs),
+        (!hasJob || told.holders || lock.delay || lock.revoked) && h("p", { key: "lock", class: "summary" }, why(name, told)),
+        told.holders && section("Held by", holderList.view(holders)),
+        told.waiters && section(`Queue: ${count(lock.waiter_count, "waiter")}`, queue.view(waiters)),
         facts([
           ["Lock delay", Number(policy.delay_s ?? 0) > 0 ? span(Number(policy.delay_s)) : undefined],
           ["Permits", policy.capacity],
@@ -131,66 +122,51 @@ export function lock(context, name, isJob = false) {
 /**
  * @param {Context} context
  * @param {string} name
- * @param {() => any} told
- * @param {() => number} passed seconds since then
  * @returns {Table<any>}
  */
-function holderTable(context, name, told, passed) {
+function holderTable(context, name) {
   const { actions, redraw } = context;
-  const expiry = (/** @type {any} */ { remaining_s = 0 }) => (remaining_s < 0 ? "–" : span(Math.max(0, remaining_s - passed())));
-  const buttons = (/** @type {any} */ holder) => {
-    const all = [asking, breaking].map((make) => actions.button(ownerOf(holder), make(context, name, holder, told())));
-    return all.some(Boolean) && all;
-  };
+  const expiry = (/** @type {any} */ { remaining_s = 0, told }) => (remaining_s < 0 ? "–" : span(Math.max(0, remaining_s - ageOf(told))));
   return new Table(redraw, {
     name: "Holders",
     key: ownerOf,
     hidesEmptyColumns: true,
-    below: (holder, columns) => actions.row(ownerOf(holder), columns),
+    below: (holder) => actions.form(ownerOf(holder)),
     columns: [
-      { title: "Holder", class: "name", cell: ownerLink },
+      { title: "Holder", class: "name", cell: (holder) => ownerLink(context, holder) },
       { title: "Command", class: "preview", cell: commandOf },
       { title: "Token", class: "number", cell: ({ token }) => token },
       { title: "Held for", class: "tight", cell: ({ since_unix_ms }) => ago(since_unix_ms) },
       { title: "Session expires in", class: "tight", cell: expiry },
-      { title: "Actions", class: "actions", cell: buttons },
+      { title: "Actions", class: "actions", cell: (holder) => actions.buttons(ownerOf(holder), asking(context, name, holder), breaking(context, name, holder)) },
     ],
   });
 }
 
 /** @param {any} owner a holder or a waiter */
 const ownerOf = ({ session_id, owner_id }) => `${session_id} ${owner_id}`;
-/** @param {any} owner */
-const ownerLink = ({ session_id, owner_id, labels }) => link("sessions", hex(session_id), who(labels, owner_id));
+/** @type {(context: Context, owner: any) => Child} */
+const ownerLink = ({ permissions }, { session_id, owner_id, labels }) => sessionLink(permissions, session_id, who(labels, owner_id));
+/** @param {any} told the seconds since it was loaded are returned */
+const ageOf = ({ loadedAt }) => Math.max(0, now() - loadedAt) / 1_000;
 /** @param {any} owner */
 const commandOf = ({ labels }) => labels?.command && h("code", {}, labels.command);
 
 /**
- * Returns the fields that name one grant and no other.
- *
  * @param {Context} context
  * @param {string} name
  * @param {any} holder
+ * @returns {Action}
  */
-function grant({ cluster }, name, { token, session_id, owner_id }) {
-  return { name, token, session_id, owner_id, by: cluster.user || "console" };
-}
-
-/**
- * @param {Context} context
- * @param {string} name
- * @param {any} holder
- * @returns {import("../lib/actions.js").Action}
- */
-function asking(context, name, holder) {
+function asking({ permissions }, name, { token, session_id, owner_id, labels }) {
   return {
     label: "Request release",
-    isPermitted: context.permissions.allow("WRITE", below("lock", { name })),
-    says: `Asks ${who(holder.labels, holder.owner_id)} to release ${name}. The holder can ignore the request.`,
+    isPermitted: permissions.allow("WRITE", below("lock", { name })),
+    seen: token,
+    says: `Asks ${who(labels, owner_id)} to release ${name}. The holder can ignore the request.`,
     fields: [REASON],
-    run: async ({ reason }) => {
-      const { asked } = await context.cluster.call("/v1/locks/request-release", { ...grant(context, name, holder), reason });
-      if (!asked) throw new Error(`Token ${holder.token} is no longer valid. No changes were made.`);
+    run: async ({ call, by, reason }) => {
+      requireUnchanged((await call("/v1/locks/request-release", { name, token, session_id, owner_id, by, reason })).asked);
       return "The release request was sent.";
     },
   };
@@ -200,11 +176,10 @@ function asking(context, name, holder) {
  * @param {Context} context
  * @param {string} name
  * @param {any} holder
- * @param {any} told
- * @returns {import("../lib/actions.js").Action}
+ * @returns {Action}
  */
-function breaking(context, name, holder, { lock, waiters = [], policy = {} }) {
-  const holderName = who(holder.labels, holder.owner_id);
+function breaking({ permissions }, name, { token, session_id, owner_id, labels, told: { lock = {}, waiters = [], policy = {} } }) {
+  const holderName = who(labels, owner_id);
   const delay = Number(policy.delay_s ?? 0);
   const others = Number(lock.holder_count) - 1;
   const [next] = waiters;
@@ -212,18 +187,19 @@ function breaking(context, name, holder, { lock, waiters = [], policy = {} }) {
   const future = others > 0 || next?.locks?.length > 1 ? "is first in the queue" : `acquires it ${delay > 0 ? `after a delay of ${span(delay)}` : "next"}`;
   return {
     label: "Break",
-    isPermitted: context.permissions.mayOperate(below("lock", { name })),
+    isPermitted: permissions.mayOperate(below("lock", { name })),
     isDestructive: true,
+    seen: token,
     says: [
-      `Revokes ${name} from ${holderName} (token ${holder.token}). `,
+      `Revokes ${name} from ${holderName} (token ${token}). `,
       others > 0 && `${count(others, "other holder keeps", "other holders keep")} it. `,
       next ? `${who(next.labels, next.owner_id)} ${future}. ` : "There are no waiters. ",
       "The holder's guarded writes will fail. Make sure that its other work has stopped.",
     ],
     fields: [REASON],
-    run: async ({ reason }) => {
-      const { broken, max_wait_s } = await context.cluster.call("/v1/locks/break", { ...grant(context, name, holder), reason });
-      if (!broken) throw new Error(`Token ${holder.token} is no longer valid. No changes were made.`);
+    run: async ({ call, by, reason }) => {
+      const { broken, max_wait_s } = await call("/v1/locks/break", { name, token, session_id, owner_id, by, reason });
+      requireUnchanged(broken);
       return `${holderName} no longer holds the lock.${successorWait(max_wait_s)}`;
     },
   };
@@ -232,21 +208,20 @@ function breaking(context, name, holder, { lock, waiters = [], policy = {} }) {
 /**
  * @param {Context} context
  * @param {string} name
- * @param {() => any[]} waiters
  * @returns {Table<any>}
  */
-function queueTable({ redraw }, name, waiters) {
+function queueTable(context, name) {
   const otherLocks = (/** @type {any} */ waiter) => {
     const others = /** @type {any[]} */ (waiter.locks ?? []).filter((other) => other.name !== name);
     return others.length > 0 && others.map((other, at) => [at > 0 && ", ", link("locks", other.name)]);
   };
-  return new Table(redraw, {
+  return new Table(context.redraw, {
     name: "Queue",
     key: ownerOf,
     hidesEmptyColumns: true,
     columns: [
-      { title: "Waiter", class: "name", cell: ownerLink },
-      { title: "Position", class: "number", cell: (waiter) => waiters().indexOf(waiter) + 1 },
+      { title: "Waiter", class: "name", cell: (waiter) => ownerLink(context, waiter) },
+      { title: "Position", class: "number", cell: ({ position }) => position },
       { title: "Wait time", class: "tight", cell: ({ since_unix_ms }) => ago(since_unix_ms) },
       { title: "Command", class: "wide preview", cell: commandOf },
       { title: "Other requested locks", cell: otherLocks },
@@ -259,10 +234,11 @@ function queueTable({ redraw }, name, waiters) {
  *
  * @param {string} name
  * @param {any} told
- * @param {number} [passed] seconds since then
  * @returns {string}
  */
-function why(name, { lock = {}, holders = [], waiters = [] }, passed = 0) {
+function why(name, told) {
+  const { lock = {}, holders = [], waiters = [] } = told;
+  const passed = ageOf(told);
   const parts = [];
   const [first] = holders;
   if (first) {
@@ -272,13 +248,11 @@ function why(name, { lock = {}, holders = [], waiters = [] }, passed = 0) {
     const left = Number(first.remaining_s ?? 0);
     if (left >= 0) parts.push(`Unless renewed, the holder's session expires in ${span(Math.max(0, left - passed))}.`);
     const { release_requested: asked } = holders.find((/** @type {any} */ holder) => holder.release_requested) ?? {};
-    if (asked) parts.push(`${asked.by} requested its release${asked.reason ? `: ${asked.reason}` : ""}.`);
-  } else if (lock.delay) {
-    const left = Math.max(0, Number(lock.delay.remaining_s ?? 0) - passed);
-    parts.push(`${name} is not held. Holder ${lock.delay.lost_owner_id} was lost, so the lock delay blocks new grants for another ${span(left)}.`);
+    if (asked) parts.push(`${asked.by ?? "An operator"} requested its release${asked.reason ? `: ${asked.reason}` : ""}.`);
   } else if (!lock.revoked?.length) {
-    parts.push(`${name} is free.`);
+    parts.push(`${name} is ${lock.delay ? "not held" : "free"}.`);
   }
+  if (lock.delay) parts.push(`New grants wait for a ${delayText(lock.delay, passed)}.`);
   for (const holder of lock.revoked ?? []) {
     const left = Number(holder.remaining_s ?? 0) - passed;
     const limit = left > 0 ? `, for at most ${span(left)}` : "";

@@ -4,32 +4,20 @@ import { h } from "../lib/dom.js";
 import { address } from "../lib/parts.js";
 import { messageOf } from "../lib/text.js";
 
-/** @typedef {import("../lib/dom.js").Child} Child */
-/** @typedef {import("../lib/cluster.js").Cluster} Cluster */
-
-/** Why the last login failed. The next drawing shows it. */
-let failure = "";
-
 /**
  * @param {Cluster} cluster
+ * @param {import("../lib/task.js").Task} task
  * @param {string} reason why a login is required
  * @param {() => void} open is called after a successful login
- * @param {() => void} redraw
  * @returns {Child}
  */
-export function loginForm(cluster, reason, open, redraw) {
+export function loginForm(cluster, task, reason, open) {
   /** @param {SubmitEvent} event */
-  const onsubmit = async (event) => {
+  const onsubmit = (event) => {
     event.preventDefault();
     const form = new FormData(/** @type {HTMLFormElement} */ (event.currentTarget));
-    failure = "";
-    try {
-      await cluster.login(String(form.get("name")), String(form.get("password")));
-      open();
-    } catch (error) {
-      failure = `Cannot log in: ${messageOf(error)}.`;
-      redraw();
-    }
+    const login = (/** @type {{signal: AbortSignal}} */ { signal }) => cluster.login(String(form.get("name")), String(form.get("password")), signal).then(open);
+    void task.run(login, (error) => `Cannot log in: ${messageOf(error)}.`);
   };
   return h(
     "form",
@@ -38,8 +26,7 @@ export function loginForm(cluster, reason, open, redraw) {
     h("p", { role: "status" }, reason),
     h("label", {}, "User", h("input", { name: "name", autocomplete: "username", autocapitalize: "off", required: true })),
     h("label", {}, "Password", h("input", { name: "password", type: "password", autocomplete: "current-password" })),
-    failure && h("p", { role: "alert", class: "failed" }, failure),
-    h("button", { class: "primary" }, "Log in"),
+    task.view("Log in", { class: "primary" }),
   );
 }
 

@@ -2,23 +2,17 @@
 
 import { bar, lineChart } from "../lib/charts.js";
 import { h } from "../lib/dom.js";
-import { WATCH_PAUSE, reload, repeat } from "../lib/follow.js";
-import { memberKind, memberState, nameOf, quotaBar } from "../lib/health.js";
+import { memberKind, memberState, quotaBar } from "../lib/health.js";
+import { loadHistory } from "../lib/history.js";
 import { loadInventory } from "../lib/inventory.js";
-import { URGENCY, asCommand, empty, link, section, state, time } from "../lib/parts.js";
-import { currentReport } from "../lib/problems.js";
-import { recent } from "../lib/recent.js";
-import { countsOf, shares } from "../lib/registry.js";
+import { Loaded } from "../lib/loaded.js";
+import { URGENCY, asCommand, section, state } from "../lib/parts.js";
+import { currentReport, withProblem } from "../lib/problems.js";
+import { RECENT, eventRows } from "../lib/recent.js";
+import { countsOf, shares, totalOf } from "../lib/registry.js";
 import { count, size } from "../lib/text.js";
 import { electionCondition } from "./elections.js";
 import { problemRow, verdict } from "./issues.js";
-
-/** @typedef {import("../lib/dom.js").Child} Child */
-/** @typedef {import("../lib/health.js").Health} Health */
-/** @typedef {import("../lib/recent.js").Happening} Happening */
-/** @typedef {import("../lib/registry.js").Service} Service */
-/** @typedef {import("../main.js").Context} Context */
-/** @typedef {import("../main.js").Page} Page */
 
 /** Problems and events that are shown until all are requested. */
 const PROBLEMS = 6;
@@ -27,24 +21,12 @@ const MEMBER_STATES = { good: "up", doubtful: "with a warning", bad: "failing", 
 
 /**
  * @param {Context} context
- * @returns {Page}
+ * @returns {Page<[Inventory, {entries: Loaded<any>}, {samples?: any[], leaders?: any[]} | undefined]>}
  */
 export function overview(context) {
-  const { cluster, redraw, changed } = context;
-  /** @type {import("../lib/inventory.js").Inventory} */
-  let known = {};
-  /** @type {{samples: any[], leaders: any[]} | undefined} */
-  let activity;
-  /** @type {Happening[]} */
-  let happenings = [];
+  const { cluster, redraw } = context;
   /** @type {Set<string>} */
   const expanded = new Set();
-
-  /** @param {AbortSignal} signal */
-  const load = async (signal) => {
-    [known, activity] = await Promise.all([loadInventory(context, signal), cluster.document("activity", signal)]);
-    changed();
-  };
 
   /** @type {(name: string, items: Child[], most: number, style?: string) => Child} */
   const shortened = (name, items, most, style = name) => {
@@ -60,27 +42,23 @@ export function overview(context) {
   return {
     title: "Overview",
     worksWithoutLeader: true,
-    follow(signal) {
-      const followEvents = async () => {
-        for await (const latest of recent(context, signal)) happenings = latest;
-      };
-      void repeat(followEvents, WATCH_PAUSE, signal);
-      return reload(cluster, signal, [], () => load(signal), 2_500);
-    },
-    view() {
+    every: 2_500,
+    load: (signal) => Promise.all([loadInventory(context, signal), loadHistory(cluster, RECENT, signal), cluster.document("activity", signal)]),
+    view([inventory, { entries }, activity]) {
       const health = context.health();
       const report = currentReport();
-      const events = eventRows(happenings, health, activity?.leaders ?? []);
+      const events = Loaded.from(eventRows(entries.items, health, activity?.leaders ?? []), entries);
+      const { services, elections, locks } = inventory;
 
       return [
         report && h("p", { class: "summary" }, verdict(report)),
         report?.problems[0] && shortened("problems", report.problems.map((problem) => problemRow(context, problem)), PROBLEMS, "issues"),
-        h("div", { key: "cards", class: "cards" }, cards(known, health)),
-        health && activity && section(`Load of ${health.asked?.name ?? "this member"}`, h("div", { class: "charts" }, charts(activity.samples, health))),
+        new Loaded(cards(inventory, health), ...[services, elections, locks].flatMap(({ gaps }) => gaps)).view((all) => h("div", { key: "cards", class: "cards" }, all), ""),
+        health && activity && section(`Load of ${health.asked?.name ?? "this member"}`, h("div", { class: "charts" }, charts(activity.samples ?? [], health))),
         h(
           "div",
           { key: "columns", class: "columns" },
-          section("Recent events", events.length > 0 ? shortened("events", events, EVENTS) : empty("No recent changes to elections, jobs or services.")),
+          section("Recent events", events.view((rows) => shortened("events", rows, EVENTS), "No recent changes to elections, jobs or services.")),
           health && section("Members", h("ul", { class: "card rows pairs" }, health.members.map((member) => h("li", { key: member.id }, h("span", {}, member.name), " ", memberState(member))))),
         ),
         asCommand(cluster.address, ["endpoint", "health", "--cluster"], "/v3/maintenance/status"),
@@ -90,43 +68,43 @@ export function overview(context) {
 }
 
 /**
- * @param {{services?: Service[], elections?: any[], locks?: any[]}} known
+ * @param {Inventory} inventory
  * @param {Health | undefined} health
- * @returns {Child}
+ * @returns {Child[]}
  */
 function cards({ services, elections, locks }, health) {
-  const tally = (/** @type {import("../lib/problems.js").Condition[]} */ conditions = []) =>
+  const tally = (/** @type {Condition[]} */ conditions = []) =>
     [...Map.groupBy(conditions, ({ kind, text }) => `${kind} ${text}`).values()]
       .flatMap((same) => same.slice(0, 1).map(({ kind, text }) => ({ kind, name: text, count: same.length })))
       .sort((one, other) => URGENCY[other.kind] - URGENCY[one.kind]);
   const instances = countsOf([]);
-  for (const { group, count: number } of (services ?? []).flatMap(({ counts }) => shares(counts))) instances[group] += number;
-  const total = (services ?? []).reduce((sum, service) => sum + service.total, 0);
+  for (const { group, count: number } of services.items.flatMap(({ counts }) => shares(counts))) instances[group] += number;
 
   return [
-    card("members", "member", health?.members, tally(health?.members.map(memberKind).map((kind) => ({ kind, text: MEMBER_STATES[kind] })))),
-    card("services", "service", services, shares(instances), count(total, "instance")),
-    card("elections", "election", elections, tally(elections?.map(electionCondition))),
-    card("locks", "lock", locks, tally(locks?.map((lock) => (lock.waiter_count ? { kind: "idle", text: "with waiters" } : { kind: "good", text: "without waiters" })))),
+    card("members", "member", new Loaded(health?.members), tally(health?.members.map(memberKind).map((kind) => ({ kind, text: MEMBER_STATES[kind] })))),
+    card("services", "service", services, shares(instances), count(totalOf(instances), "instance")),
+    card("elections", "election", elections, tally(elections.items.map(electionCondition))),
+    card("locks", "lock", locks, tally(locks.items.map((lock) => withProblem("lock", lock.name, lock.waiter_count ? { kind: "idle", text: "with waiters" } : { kind: "good", text: "without waiters" })))),
   ];
 }
 
 /**
  * @param {string} page
  * @param {string} noun
- * @param {unknown[] | undefined} items
+ * @param {Loaded<any>} loaded
  * @param {Parameters<typeof bar>[0]} parts
  * @param {string} [note]
  * @returns {Child}
  */
-function card(page, noun, items, parts, note) {
+function card(page, noun, loaded, parts, note) {
+  const isKnown = loaded.state !== "unknown";
   const legend = parts.map((part) => [state(part.kind, `${part.count.toLocaleString("en")} ${part.name}`), " "]);
   return h(
     "a",
     { key: page, class: "card", href: `#/${page}` },
-    h("strong", {}, items ? count(items.length, noun) : `${noun[0]?.toUpperCase()}${noun.slice(1)}s`),
+    h("strong", {}, isKnown ? `${loaded.state === "partial" ? "At least " : ""}${count(loaded.items.length, noun)}` : `${noun[0]?.toUpperCase()}${noun.slice(1)}s`),
     " ",
-    h("span", { class: "quiet" }, items ? note : "not available"),
+    h("span", { class: "quiet" }, isKnown ? note : "not available"),
     bar(parts),
     h("span", { class: "legend" }, legend),
   );
@@ -139,7 +117,7 @@ function card(page, noun, items, parts, note) {
  */
 function charts(samples, { dataBytes: used, quotaBytes: quota, unixMs: latest }) {
   const times = samples.map(({ unix_ms }) => unix_ms);
-  const line = (/** @type {string} */ name) => samples.map((sample) => sample[name]);
+  const line = (/** @type {string} */ name) => samples.map((sample) => sample[name] ?? null);
   const digits = (/** @type {number} */ value) => value.toLocaleString("en", { maximumFractionDigits: value < 10 ? 1 : 0 });
   const latency = (/** @type {number} */ seconds) => (seconds < 1 ? `${digits(seconds * 1_000)} ms` : `${digits(seconds)} s`);
   const median = samples.at(-1)?.median_s;
@@ -157,22 +135,4 @@ function charts(samples, { dataBytes: used, quotaBytes: quota, unixMs: latest })
       footer: quota > 0 && quotaBar(share),
     }),
   ];
-}
-
-/**
- * Merges the changes of the cluster's leader into the events, the latest first.
- *
- * @param {Happening[]} happenings
- * @param {Health | undefined} health
- * @param {any[]} leaders the first is the state at the member's start
- * @returns {Child[]}
- */
-function eventRows(happenings, health, leaders) {
-  const events = happenings.map(({ id, at, kind, page, name, text }) => ({ id, at, kind, text: [link(page, name), ` ${text}`] }));
-  for (const { unix_ms: at, leader } of health ? leaders.slice(1) : []) {
-    const text = leader ? `${nameOf(health?.members ?? [], leader)} became the cluster's leader` : `${health?.asked?.name} lost the cluster's leader`;
-    const later = events.findLastIndex((event) => event.at > at);
-    events.splice(later + 1, 0, { id: `${at} ${leader}`, at, kind: leader ? "good" : "bad", text: [text] });
-  }
-  return events.map(({ id, at, kind, text }) => h("li", { key: id }, time(at, "earlier"), " ", state(kind, ""), h("span", {}, text)));
 }

@@ -1,44 +1,40 @@
 /** The list of services, and one service with its instances. */
 
+import { requireUnchanged } from "../lib/actions.js";
+import { bar } from "../lib/charts.js";
 import { h } from "../lib/dom.js";
-import { reload } from "../lib/follow.js";
 import { History } from "../lib/history.js";
 import { below } from "../lib/keys.js";
-import { URGENCY, asCommand, chips, empty, facts, labelTexts, link, listed, state, time, unbroken } from "../lib/parts.js";
+import { Loaded } from "../lib/loaded.js";
+import { URGENCY, asCommand, chips, facts, labelTexts, link, listed, state, time } from "../lib/parts.js";
 import { conditionState } from "../lib/problems.js";
-import { countsOf, healthBar, hostAndPort, instanceKind, instanceText, loadServices, serviceCondition, serviceOf, servingOf, shares, trafficShare, withReportedServices } from "../lib/registry.js";
+import { parameter } from "../lib/query.js";
+import { countsOf, hostAndPort, instanceKind, instanceText, loadServices, serviceCondition, shares, totalOf, trafficShare, trafficText } from "../lib/registry.js";
 import { Table } from "../lib/table.js";
 import { byName, count, span } from "../lib/text.js";
-import { checkState, instanceActions, instancePage, instanceState, loadChecks } from "./instance.js";
-
-/** @typedef {import("../lib/dom.js").Child} Child */
-/** @typedef {import("../lib/registry.js").Service} Service */
-/** @typedef {import("../main.js").Context} Context */
-/** @typedef {import("../main.js").Page} Page */
+import { addresses, checkState, instanceActions, instancePage, instanceState, loadChecks } from "./instance.js";
 
 /** Zones that get a bar of their own. */
 const ZONES_MAX = 7;
 
 /**
  * @param {Context} context
- * @returns {Page}
+ * @returns {Page<Loaded<Service>>}
  */
 export function services(context) {
-  const { cluster, permissions, redraw, changed } = context;
-  /** @type {Service[]} */
-  let known = [];
-  let isCut = false;
+  const { cluster, permissions, redraw } = context;
   /** @type {Table<Service>} */
   const table = new Table(redraw, {
     name: "Services",
     key: ({ name }) => name,
+    none: ["No services. ", h("code", {}, "tenure register NAME --port PORT -- COMMAND"), " adds an instance."],
     sortBy: "State",
     hidesEmptyColumns: true,
     filter: { label: "Filter by name, address, label or state", text: (one) => [one.name, serviceCondition(one).text, ...one.instances.map(instanceText)].join(" ") },
     columns: [
       { title: "Service", class: "name", cell: ({ name }) => link("services", name), order: ({ name }) => name },
-      { title: "State", class: "bare tight", cell: serviceState, order: (one) => URGENCY[serviceCondition(one).kind] },
-      { title: "Instances", class: "bare health", cell: ({ counts }) => instanceSummary(counts), order: ({ total }) => total },
+      { title: "State", class: "bare tight", cell: (one) => conditionState(serviceCondition(one)), order: (one) => URGENCY[serviceCondition(one).kind] },
+      { title: "Instances", class: "bare health", cell: ({ counts }) => instanceSummary(counts), order: ({ counts }) => totalOf(counts) },
       { title: "Versions", class: "bare", cell: (one) => chips(distinct(one, ({ version }) => version ?? []), 2) },
       { title: "Labels", class: "bare", cell: (one) => chips(distinct(one, ({ labels }) => labelTexts(labels)), 3) },
     ],
@@ -46,25 +42,10 @@ export function services(context) {
   return {
     title: "Services",
     worksWithoutLeader: true,
-    follow: (signal) =>
-      reload(cluster, signal, permissions.scopes("registry").map((scope) => below("registry", scope)), async () => {
-        ({ items: known, isCut } = await loadServices(context, signal));
-        changed();
-      }),
-    view() {
-      const shown = withReportedServices(known);
-      return [
-        shown.length > 0 ? table.view(shown) : empty("No services. ", h("code", {}, "tenure register NAME --port PORT -- COMMAND"), " adds an instance."),
-        isCut && h("p", { class: "quiet" }, "There are too many instances to load all. Some services lack their labels and warnings here."),
-        asCommand(cluster.address, ["ls", "services"], "/v1/registry/services"),
-      ];
-    },
+    watches: permissions.ranges("registry"),
+    load: (signal) => loadServices(context, signal),
+    view: (loaded) => [table.view(loaded), asCommand(cluster.address, ["ls", "services"], "/v1/registry/services")],
   };
-}
-
-/** @param {Service} service */
-function serviceState(service) {
-  return conditionState(serviceCondition(service));
 }
 
 /**
@@ -72,10 +53,8 @@ function serviceState(service) {
  * @returns {Child}
  */
 export function instanceSummary(counts) {
-  const serving = servingOf(counts);
-  const total = serving + counts.bad + counts.idle;
   const others = shares(counts).filter(({ kind }) => kind !== "good").map((share) => `, ${share.count} ${share.name}`);
-  return [healthBar(counts), h("small", {}, `${serving.toLocaleString("en")} of ${total.toLocaleString("en")} receive traffic`, others)];
+  return [bar(shares(counts)), h("small", {}, trafficText(counts).replace(/ instances?/u, ""), others)];
 }
 
 /**
@@ -92,15 +71,13 @@ function distinct({ instances }, valuesOf) {
 /**
  * @param {Context} context
  * @param {string} name
- * @returns {Page}
+ * @returns {Page<any>}
  */
 export function service(context, name) {
-  const { cluster, query, changed } = context;
-  const id = query.get("instance");
-  if (id !== null) return instancePage(context, name, id);
+  const { cluster } = context;
+  const id = parameter("instance");
+  if (id) return instancePage(context, name, id);
 
-  let known = serviceOf(name, []);
-  let isCut = false;
   /** @type {Map<string, any>} */
   let checks = new Map();
   const table = instanceTable(context, "Host", (instance) => checks.get(instance));
@@ -108,22 +85,20 @@ export function service(context, name) {
   return {
     title: name,
     worksWithoutLeader: true,
-    follow: (signal) =>
-      reload(cluster, signal, [below("registry", { name })], async () => {
-        const list = await loadServices(context, signal, [{ name }]);
-        known = list.items[0] ?? serviceOf(name, []);
-        isCut = list.isCut;
-        checks = await loadChecks(cluster, name, table.visible(known.instances), signal);
-        changed();
-        await history.load(signal);
-      }),
-    view() {
-      const { instances, total, serving, protection, policy = {} } = known;
+    watches: [below("registry", { name })],
+    async load(signal) {
+      const [loaded] = await Promise.all([loadServices(context, signal, name), history.load(signal)]);
+      const [known = { name, instances: [], counts: countsOf([]) }] = loaded.items;
+      checks = await loadChecks(cluster, name, table.visible(known.instances), signal);
+      return { known, instances: Loaded.from(known.instances, loaded) };
+    },
+    view({ known, instances }) {
+      const { counts, protection, policy = {} } = known;
       return [
-        h("p", { class: "summary" }, serviceState(known), total > 0 ? ` ${serving.toLocaleString("en")} of ${count(total, "instance")} receive traffic.` : " No instances."),
+        h("p", { class: "summary" }, conditionState(serviceCondition(known)), totalOf(counts) > 0 && ` ${trafficText(counts)}.`),
         protection && protectionNotice(context, known),
-        total > 0 && [h("div", { key: "zones", class: "cards" }, zones(known)), table.view(instances)],
-        isCut && h("p", { class: "quiet" }, `Only the first ${count(instances.length, "instance")} are loaded.`),
+        totalOf(counts) > 0 && h("div", { key: "zones", class: "cards" }, zones(known)),
+        table.view(instances),
         facts([
           ["Health check", policy.check && checkText(policy.check)],
           ["Default TTL", policy.ttl_s && span(Number(policy.ttl_s))],
@@ -153,10 +128,10 @@ function protectionNotice(context, service) {
   return h(
     "div",
     { key: "protection", class: "banner" },
-    h("p", {}, `Mass-loss protection is active: ${count(protection.lost, "instance")} of ${protection.instances} stopped responding at `, time(protection.since_unix_ms), "."),
+    h("p", {}, `Mass-loss protection is active: ${count(protection.lost, "instance")} of ${protection.instances ?? instances.length} stopped responding at `, time(protection.since_unix_ms), "."),
     kept.length > 0 && h("p", {}, "The cause may be a network failure, so it keeps ", listed(kept, instanceLink), "."),
     h("p", {}, "It ends at ", time(protection.until_unix_ms), early, "."),
-    context.actions.button("protection", ending(context, name, protection)),
+    context.actions.buttons("protection", ending(context, name, protection)),
     context.actions.form("protection"),
   );
 }
@@ -186,7 +161,7 @@ function zones({ instances, counts }) {
   const each = byZone.length > 1 && byZone.length <= ZONES_MAX ? byZone.map(([zone, own]) => ({ title: zone, counts: countsOf(own) })) : [];
   return [{ title: "All instances", counts }, ...each].map(({ title, counts: own }) => {
     const legend = shares(own).map((share) => [state(share.kind, `${share.count.toLocaleString("en")} ${share.name}`), " "]);
-    return h("div", { class: "card" }, h("span", { class: "caption" }, title), healthBar(own), h("span", { class: "legend" }, legend));
+    return h("div", { class: "card" }, h("span", { class: "caption" }, title), bar(shares(own)), h("span", { class: "legend" }, legend));
   });
 }
 
@@ -200,30 +175,26 @@ export function instanceTable(context, owner, checkOf) {
   const { actions, redraw } = context;
   const key = (/** @type {any} */ { registration }) => JSON.stringify([registration.service, registration.id]);
   const ownerOf = (/** @type {any} */ { registration, hosts }) => (owner === "Host" ? (hosts?.[0] ?? "") : registration.service);
-  const addresses = (/** @type {any} */ { registration: { endpoints = [] } }) =>
-    endpoints.map((/** @type {any} */ one) => h("div", {}, h("code", {}, unbroken(hostAndPort(one))), endpoints.length > 1 && h("span", { class: "quiet" }, ` ${one.name ?? ""}`)));
-  const buttons = (/** @type {any} */ one) => instanceActions(context, one).map((action) => actions.button(key(one), action));
-  /** @type {<T>(cells: T[]) => T[] | undefined} */
-  const ifAny = (cells) => (cells.some(Boolean) ? cells : undefined);
 
   return new Table(redraw, {
     name: "Instances",
+    none: "No instances.",
     key,
     sortBy: "State",
     hidesEmptyColumns: true,
     filter: { label: "Filter by id, address, zone, label or state", text: (one) => `${ownerOf(one)} ${instanceText(one)}` },
-    below: (one, columns) => actions.row(key(one), columns),
+    below: (one) => actions.form(key(one)),
     columns: [
       { title: "Instance", class: "name", cell: instanceLink, order: ({ registration }) => registration.id },
       { title: "State", class: "bare condition", cell: instanceState, order: (one) => URGENCY[instanceKind(one)] },
       { title: "Traffic", class: "number", cell: (one) => [trafficShare(one), one.weight > 0 && one.weight !== 100 && h("small", {}, `weight ${one.weight}`)], order: ({ share }) => share, isDescending: true },
       { title: owner, class: "tight", cell: (one) => ownerOf(one) && link(owner === "Host" ? "hosts" : "services", ownerOf(one)), order: ownerOf },
-      { title: "Address", class: "bare tight", cell: (one) => ifAny(addresses(one)), order: ({ registration }) => hostAndPort(registration.endpoints?.[0] ?? {}) },
+      { title: "Address", class: "bare tight", cell: addresses, order: ({ registration }) => hostAndPort(registration.endpoints?.[0] ?? {}) },
       { title: "Latest check", cell: ({ registration }) => checkState(checkOf?.(registration.id)) },
       { title: "Zone", class: "tight", cell: ({ registration }) => registration.zone, order: ({ registration }) => registration.zone ?? "" },
       { title: "Version", class: "tight", cell: ({ registration }) => registration.version, order: ({ registration }) => registration.version ?? "" },
       { title: "Labels", class: "bare", cell: ({ registration }) => chips(labelTexts(registration.labels).filter((label) => !label.startsWith("host=")), 2) },
-      { title: "Actions", class: "actions", cell: (one) => ifAny(buttons(one)) },
+      { title: "Actions", class: "actions", cell: (one) => actions.buttons(key(one), ...instanceActions(context, one)) },
     ],
   });
 }
@@ -232,18 +203,19 @@ export function instanceTable(context, owner, checkOf) {
  * @param {Context} context
  * @param {string} service
  * @param {any} protection
- * @returns {import("../lib/actions.js").Action}
+ * @returns {Action}
  */
-function ending({ cluster, permissions }, service, protection) {
+function ending({ permissions }, service, protection) {
   return {
     label: "End protection",
     isPermitted: permissions.mayOperate(below("registry", { name: service })),
     isDestructive: true,
+    seen: [protection.since_unix_ms, protection.lost],
     says: `Immediately marks the unresponsive instances of ${service} as lost (${count(protection.lost, "instance")} when protection started). They will receive no more traffic.`,
     fields: [{ name: "name", label: `Type ${service} to confirm`, must: service }],
-    run: async () => {
-      const { ended } = await cluster.call("/v1/registry/end-protection", { service });
-      return ended ? "Protection has ended." : "Protection had already ended.";
+    run: async ({ call }) => {
+      requireUnchanged((await call("/v1/registry/end-protection", { service })).ended);
+      return "Protection has ended.";
     },
   };
 }

@@ -1,14 +1,11 @@
 /** Tests that an action changes what its form has shown, and that its outcome says what is true afterwards. */
 
 import assert from "node:assert/strict";
+import { spawnSync } from "node:child_process";
 
-import { call, expire, fault, keepRunning, openSession, register, run, stand, until } from "./cluster.mjs";
+import { call, expire, fault, hex, keepRunning, leaderOf, openSession, register, run, stand, until } from "./cluster.mjs";
 import { testInTab } from "./tab.mjs";
 
-const leaderOf = async (name) => {
-  const { vacant, term } = await call("/v1/elections/leader", { name });
-  return vacant ? undefined : term.leader.id;
-};
 const instancesOf = async (service) => (await call("/v1/registry/lookup", { services: { service } })).instances;
 const routable = async (service) => (await instancesOf(service)).filter((one) => one.routable).map(({ registration }) => registration.id);
 
@@ -33,15 +30,57 @@ testInTab("the forms warn of an election that cannot fail over, and its transfer
   assert.throws(() => run("transfer", "db", "--to", "b"), /quorum needs the leader/u);
 });
 
-testInTab("a transfer ends only the term that its form has shown", async ({ open, press, row, submit, outcome }) => {
-  for (const id of ["x", "y", "z"]) await stand("queue", id);
-  await open("elections/queue");
-  await press("Transfer leadership", row(/^z/u));
-  const { term } = await call("/v1/elections/leader", { name: "queue" });
-  await call("/v1/elections/resign", { name: "queue", token: term.token, successor_id: "y" });
+testInTab("a transfer whose quorum has just died leaves the leader alone", async ({ context, open, press, row, submit, outcome }) => {
+  run("policy", "election", "trio", "--replicas", "a,b,c");
+  const replicas = [["a", 9], ["b", 5], ["c", 4]].map(([id, rank]) => keepRunning(context, "elect", "trio", "--id", id, "--ttl", "10m", "--rank-command", `echo ${rank}`, "--", "sleep", "100"));
+  await until(async () => (await leaderOf("trio")) && (await call("/v1/elections/leader", { name: "trio", detail: true })).candidates?.length === 2);
+  const leader = await leaderOf("trio");
+  const [target, victim] = ["a", "b", "c"].filter((id) => id !== leader);
+
+  await open("elections/trio");
+  await press("Transfer leadership", row(new RegExp(`^${target}`, "u")));
+  replicas["abc".indexOf(victim)].kill("SIGKILL");
   await submit();
-  assert.match(await outcome(), /Another term has started/u);
-  assert.equal(await leaderOf("queue"), "y");
+  assert.match(await outcome({ timeout: 60_000 }), /The quorum needs the leader.*No changes were made/u);
+  assert.equal(await leaderOf("trio"), leader);
+});
+
+testInTab("Kill names what the session holds, and warns of a vacancy", async ({ open, press, submit, form, outcome }) => {
+  const [shown, typed] = [await stand("lone", "only"), await stand("single", "only")];
+  for (const [session_id, name] of [[shown, "nightly"], [typed, "weekly"]]) await call("/v1/locks/acquire", { locks: [{ name }], session_id, owner_id: "main" });
+  await open(`sessions/${hex(shown)}`);
+  await press("Kill");
+  assert.match(await form(), /It stops leading lone\. It loses nightly\. Nobody will lead lone, which cannot fail over: no other candidate stands\./u);
+  await submit();
+  assert.match(await outcome(), /lone has no leader now/u);
+
+  const { stdout, stderr } = spawnSync(process.env.TENURE, ["kill", hex(typed)], { encoding: "utf8" });
+  assert.equal(stdout, "killed\n");
+  assert.match(stderr, /holds weekly\n.*leads single\n.*election single cannot fail over: no other candidate stands/u);
+});
+
+testInTab("Depose without another candidate says that nobody will lead", async ({ open, press, form }) => {
+  await stand("sole", "only");
+  await open("elections/sole");
+  await press("Depose");
+  assert.match(await form(), /Nobody will lead sole/u);
+  assert.doesNotMatch(await form(), /candidate below/u);
+});
+
+testInTab("a job is triggered, paused and resumed", async ({ context, page, open, appears, press, submit, outcome }) => {
+  keepRunning(context, "job", "serve", "report", "--cron", "@yearly", "--", "true");
+  await open("jobs/report");
+  await press("Trigger");
+  await submit();
+  await page.locator(".summary", { hasText: "succeeded" }).waitFor();
+
+  await press("Pause");
+  await page.keyboard.type("bad data\n");
+  await appears("by console: bad data");
+  await press("Resume");
+  await submit();
+  assert.equal(await outcome(), "report was resumed.");
+  assert.equal((await call("/v1/jobs/inspect", { name: "report" })).schedule.pause, undefined);
 });
 
 testInTab("a transfer is followed for as long as it runs", async ({ page, open, press, submit, outcome }) => {
@@ -53,7 +92,7 @@ testInTab("a transfer is followed for as long as it runs", async ({ page, open, 
   await Promise.all([page.waitForRequest("**/v1/elections/transfer"), submit()]);
 
   // The server waits for a renewal of the target's session, or for its end.
-  await page.clock.fastForward("10:00");
+  await page.clock.fastForward("00:30");
   await expire(session);
   assert.match(await outcome(), /new has left or died|has withdrawn/u);
 });
@@ -100,14 +139,14 @@ testInTab("an instance is drained although its note changes", async ({ open, pre
   assert.equal(await outcome(), "clock-1 is draining.");
 });
 
-testInTab("a host's drain names an instance that registered after the form was opened", async ({ open, press, submit, outcome }) => {
+testInTab("a host's drain is refused if an instance has registered since the form was opened", async ({ open, press, submit, outcome }) => {
   await register("api", "api-1", { labels: { host: "busy" } });
   await open("hosts/busy");
   await press("Drain host");
   await register("api", "api-2", { labels: { host: "busy" } });
   await submit();
-  assert.equal(await outcome(), "Drained 1 of 2 instances. api-2 of api was not in the form, and is not drained.");
-  assert.deepEqual(await routable("api"), ["api-2"]);
+  assert.match(await outcome(), /has changed\. No changes were made/u);
+  assert.deepEqual(await routable("api"), ["api-1", "api-2"]);
 });
 
 testInTab("the forms warn of taking out a service's last routable instance", async ({ open, press, form }) => {

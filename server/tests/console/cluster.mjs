@@ -10,6 +10,9 @@ export const members = TENURE_ENDPOINTS.split(",").map((endpoint) => `http://${e
 
 export const fault = (...words) => execFileSync(TENURE_FAULTS, words, { encoding: "utf8" });
 
+/** Starts a fault without waiting for its end, which a start without a quorum does not reach. */
+fault.begin = (...words) => spawn(TENURE_FAULTS, words, { stdio: "ignore" }).unref();
+
 /** Runs `tenure` to its end, and returns its output. */
 export const run = (...words) => execFileSync(TENURE, words, { encoding: "utf8", stdio: "pipe" });
 
@@ -59,3 +62,17 @@ export async function stand(name, id, more = {}) {
   await call("/v1/elections/stand", { name, candidate_id: id, session_id: session, ...more });
   return session;
 }
+
+/** Acquires a lock with a session of its own, and returns the session's id. `more` has further fields of the request. */
+export async function acquire(name, owner_id, more = {}) {
+  const session = await openSession(more.labels);
+  await call("/v1/locks/acquire", { locks: [{ name }], session_id: session, owner_id, ...more });
+  return session;
+}
+
+export async function leaderOf(name) {
+  const { vacant, term } = await call("/v1/elections/leader", { name });
+  return vacant ? undefined : term.leader.id;
+}
+
+export const hex = (id) => BigInt.asUintN(64, BigInt(id)).toString(16);

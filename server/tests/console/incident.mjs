@@ -19,11 +19,12 @@ export async function addFleet() {
   return () => Promise.all(doomed.map(expire));
 }
 
-/** Starts the mass-loss protection of `feed`: three of its four instances go silent. */
-export async function addProtectedService() {
+/** Starts the mass-loss protection of a service, and returns its name: three of its four instances go silent. */
+export async function addProtectedService(service = "feed") {
   const session = await openSession({});
-  await call("/v1/registry/set-policy", { service: "feed", policy: { max_loss_percent: 40 } });
-  await register("feed", "feed-0");
-  for (const number of [1, 2, 3]) await register("feed", `feed-${number}`, { session });
+  await call("/v1/registry/set-policy", { service, policy: { max_loss_percent: 40 } });
+  await register(service, "feed-0");
+  for (const number of [1, 2, 3]) await register(service, `feed-${number}`, { session });
   await expire(session);
+  return service;
 }

@@ -62,7 +62,7 @@ async function login(password) {
 test("a restricted user sees and is offered only what is permitted, over TLS", async () => {
   await page.goto(`${address}/ui/`);
   await login("secret-of-app");
-  await appears("Partial view: only what app may read is included.");
+  await appears("Partial view: only what you may read is included.");
   await appears("web registered instance web-1");
 
   await open("services");
@@ -102,7 +102,7 @@ test("a restricted user finds and drains only their own part of a host", async (
   await button("Drain host").click();
   await appears("Only services and elections that app may write are affected. No other host serves web.");
   await page.keyboard.press("Enter");
-  await appears("Drained 1 of 1 instance.");
+  await appears("Started the drain of 1 of 1 instance.");
 });
 
 test("a draft outlasts the end of a login", async () => {

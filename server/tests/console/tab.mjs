@@ -32,7 +32,7 @@ export function testInTab(name, body, options = () => ({})) {
       row: (text) => page.locator("tbody tr", { hasText: text }).first(),
       submit: () => page.locator("form.action button").first().click(),
       form: () => page.locator("form.action").innerText(),
-      outcome: () => page.locator(".outcome span, form.action .failed").innerText(),
+      outcome: (options) => page.locator(".outcome span, form.action .failed").innerText(options),
     });
     assert.deepEqual(errors, []);
   });

@@ -150,7 +150,7 @@ test("every page renders without errors", async () => {
   await appears('−   "door": "red"');
   await put("leaf/", "value");
   await open("keys/leaf%2F");
-  await appears("No other keys with this prefix.");
+  await appears("No keys below this prefix.");
   await open("sessions/nonsense");
   await appears("Session not found");
   await open("locks/50%");
@@ -338,7 +338,7 @@ test("a refused action is shown as a failure", async () => {
   await press("Drain");
   await call("/v1/registry/register", { registration: { service: "accounts", id: "accounts-1", incarnation: 2, ttl_s: 3600 }, takeover: true });
   await page.keyboard.press("Enter");
-  await page.locator(".failed", { hasText: "accounts-1 has restarted" }).waitFor();
+  await page.locator(".failed", { hasText: "has changed" }).waitFor();
 });
 
 test("the latest checks of remote instances are shown", async () => {
@@ -414,7 +414,7 @@ test("a host is drained as far as the policies allow", async () => {
   await press("Drain host");
   await examine("host");
   await page.keyboard.press("Enter");
-  await appears("Drained 5 of 6 instances. ledger needs node-5.example:18083 for its minimum.");
+  await appears("Started the drain of 5 of 6 instances. ledger needs node-5.example:18083 for its minimum.");
 
   await open("hosts/[0::FFFF:10.8.0.5]");
   await appears("1 of 6 instances receive traffic.");
@@ -633,21 +633,6 @@ test("an edit changes no other byte and keeps the lease", async () => {
   }
 });
 
-test("lines keep their endings when others are added and removed", async () => {
-  const edit = (value, edited) =>
-    page.evaluate(async ([value, edited]) => {
-      const { editable, restored } = await import("./lib/editable.js");
-      return new TextDecoder().decode(restored(editable(new TextEncoder().encode(value)), edited));
-    }, [value, edited]);
-  assert.equal(await edit("a\r\nb", "a\nnew\nb\n"), "a\r\nnew\r\nb\r\n");
-  assert.equal(await edit("a\nb\r\nc\nd\r\n", "new\na\nc\nd\nnew\n"), "new\na\nc\nd\r\nnew\r\n");
-
-  const lines = Array.from({ length: 10_000 }, (_, at) => `${at}${at % 3 ? "\n" : "\r\n"}`);
-  const rest = `${lines.slice(1, -2).join("")}${lines.at(-1)}`;
-  assert.equal(await edit(lines.join(""), rest.replaceAll("\r", "")), rest);
-  await assert.rejects(edit("\0", "\\xg1"), /Invalid escape/u);
-});
-
 test("the console works below the path prefix of a proxy that holds streams back", async () => {
   const proxy = createHttpServer((incoming, outgoing) => {
     if (!incoming.url.startsWith("/tenure/")) return outgoing.writeHead(404).end();
@@ -752,7 +737,7 @@ test("without a quorum, the console says why and shows what the member knows", a
     await appears("orders is degraded");
     await examine("no quorum");
     await open("hosts/10.7.0.4");
-    await appears("Locks and terms cannot be shown without a leader.");
+    await appears("Locks cannot be shown without a leader.");
     assert.deepEqual([await rowNames(), await page.getByRole("button", { name: "Drain" }).count()], [["orders-4"], 0]);
     for (const [path, text] of [["services/orders", "10.7.0.4:80"], ["keys/config%2Fcolour", '"door": "blue"'], ["locks", "This page needs a leader"]]) {
       await open(path);

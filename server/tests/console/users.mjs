@@ -5,7 +5,7 @@ import { mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { after, before } from "node:test";
 
-import { run } from "./cluster.mjs";
+import { run, until } from "./cluster.mjs";
 import { startMember } from "./member.mjs";
 import { testInTab } from "./tab.mjs";
 
@@ -64,7 +64,7 @@ for (const [path, text, change] of [["search/colo", "hidden/colour", "user passw
 testInTab("a limited user's certificate gives that user's view", async ({ page, open, appears }) => {
   await open("keys", secured.address);
   await page.getByRole("link", { name: "app/" }).waitFor();
-  await appears("Partial view: only what app may read is included.");
+  await appears("Partial view: only what you may read is included.");
   await open("search/colo", secured.address);
   await appears("1 match.");
   await open("members", secured.address);
@@ -76,7 +76,7 @@ testWithLogin("a new key is offered only where the user may read and write", asy
   for (const line of ["user add writer:secret --role writer:write:drop/", "user add locker:secret", "grant locker lock jobs/"]) asRoot(line);
   for (const user of ["writer", "locker"]) {
     await login(user, "keys");
-    await appears("No keys with this prefix");
+    await appears("Nothing was found in the part that is loaded.");
     assert.equal(await button("New key").count(), 0, user);
     await press("Log out");
   }
@@ -114,6 +114,35 @@ testWithLogin("an open page follows a granted and a withdrawn permission", async
 testWithLogin("a limited user's check of a key speaks only of that user", async ({ login, appears }) => {
   await login("app", "access?key=hidden/colour");
   await appears("You cannot read this key.");
+});
+
+testWithLogin("a double click logs in once, and shows its progress", async ({ page, open, appears, button }) => {
+  const held = [];
+  await page.route("**/v3/auth/authenticate", (route) => held.push(route));
+  await open("keys");
+  await page.getByLabel("User").fill("app");
+  await page.getByLabel("Password").fill("secret");
+  await button("Log in").dblclick();
+  await appears("Working…");
+  await page.getByLabel("Password").press("Enter");
+
+  await (await until(() => held[0])).continue();
+  await appears("app/");
+  assert.equal(held.length, 1);
+});
+
+testWithLogin("a limited user gets no link to a lease, and no Save without the permission", async ({ page, login, appears, button, press }) => {
+  asRoot("user add editor:secret --role editor:readwrite:draft/");
+  const [lease] = /\b[\da-f]{8,}\b/u.exec(asRoot("lease grant 600"));
+  asRoot(`put draft/one value --lease ${lease}`);
+  await login("editor", "keys/draft%2Fone");
+  await press("Edit");
+  assert.equal(await page.locator("dd a").count(), 0);
+
+  await button("Save").waitFor();
+  asRoot("role grant editor read draft/ --prefix");
+  await appears("You do not have permission to write this key.");
+  assert.equal(await button("Save").count(), 0);
 });
 
 testWithLogin("the login form gives way when authentication is disabled", async ({ open, appears, button }) => {
