@@ -38,9 +38,9 @@ impl Member {
         range["kvs"].as_array().map_or(0, Vec::len)
     }
 
-    /// Grants a lease that outlasts the test without renewals, also on a slow machine.
+    /// Grants a lease with the longest TTL under which a grant leaves no note.
     fn grant(&self, lease: usize) {
-        self.call("/v3/lease/grant", &json!({"ID": lease, "TTL": 3_600}));
+        self.call("/v3/lease/grant", &json!({"ID": lease, "TTL": 120}));
     }
 
     /// Makes the session 1 the leader of the election `db`, and returns its term.
@@ -90,7 +90,8 @@ fn removed_v2_directory_leaves_no_leases() {
 #[ignore = "takes too long for the default run"]
 fn leader_revokes_unused_leases_but_not_those_of_clients() {
     let member = Member::start();
-    member.grant(1);
+    // A slow machine takes minutes for the writes.
+    member.call("/v3/lease/grant", &json!({"ID": 1, "TTL": 3_600}));
     member.send("PUT", "/v1/keys/kept?ttl=1h", "value");
     for number in 0..1_100 {
         member.send("PUT", &format!("/v1/keys/a{number}?ttl=1h"), "value");
