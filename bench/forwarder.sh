@@ -11,11 +11,11 @@ port=25400
 work=$(mktemp -d)
 chmod 777 "$work"
 cd "$work"
-trap 'kill $(jobs -p); wait; rm -rf "$work"' EXIT
+trap 'kill $(jobs -p) 2> /dev/null || true; wait; rm -rf "$work"' EXIT
 
 # Each server has the port of its name here, that plus 1 for the forwarder, and plus 2 for HAProxy.
 postgres=$((port + 10)) iperf=$((port + 20)) idle=$((port + 30))
-export TENURE_ENDPOINTS=127.0.0.1:$port
+export TENURE_ENDPOINTS=127.0.0.1:$port PGHOST=127.0.0.1 PGUSER=postgres PGDATABASE=postgres
 url=http://$TENURE_ENDPOINTS
 tenured --data-dir member --listen-client-urls "$url" --advertise-client-urls "$url" \
   --listen-peer-urls "http://127.0.0.1:$((port + 1))" 2> member.log &
@@ -33,11 +33,11 @@ for server in "$postgres" "$iperf" "$idle"; do
   forwarder=$!
 done
 haproxy -db -f haproxy.cfg &
-until pgbench --host 127.0.0.1 --port $((postgres + 1)) --username postgres --initialize 2> /dev/null; do sleep 1; done
+until pg_isready --quiet --port $((postgres + 1)) || ((SECONDS > 60)); do sleep 1; done
+pgbench --port $((postgres + 1)) --initialize --quiet
 
 select_rate() {
-  pgbench --host 127.0.0.1 --port $((postgres + $1)) --username postgres --select-only --client "$2" --time 3 \
-    2> /dev/null | awk '/^tps/ { print $3 }'
+  pgbench --port $((postgres + $1)) --select-only --client "$2" --time 3 2> /dev/null | awk '/^tps/ { print $3 }'
 }
 copy_rate() {
   iperf3 --client 127.0.0.1 --port $((iperf + $1)) --time 2 --format m | awk '/receiver/ { print $7 }'

@@ -14,8 +14,9 @@ use tokio::sync::mpsc::{Sender, channel};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-/// Each client has its own connections, as a process has.
+/// Each client has its own connections and one session, as a process has.
 const CLIENTS: usize = 30;
+const TTL: Duration = Duration::from_secs(15);
 const RUNNERS_PER_JOB: usize = 3;
 /// Time for the declarations, and then for measuring the idle member. The latter has two heartbeats.
 const SETUP: Duration = Duration::from_secs(40);
@@ -35,14 +36,17 @@ async fn main() -> Result<()> {
         return Err("usage: job_rate ENDPOINTS SERVER_PID [JOBS]".into());
     };
     let jobs: usize = rest.first().map_or(Ok(10_000), |count| count.parse())?;
-    let clients =
-        (0..CLIENTS).map(|_| Client::connect(endpoints)).collect::<std::result::Result<Vec<_>, _>>()?;
+    let mut sessions = Vec::new();
+    for _ in 0..CLIENTS {
+        sessions.push(Client::connect(endpoints)?.session(TTL).await?);
+    }
 
     let (sender, mut events) = channel(jobs * RUNNERS_PER_JOB + 1);
     let start_runners = |job: usize, cron: &str| {
         for runner in 0..RUNNERS_PER_JOB {
-            let client = &clients[(job + runner * CLIENTS / RUNNERS_PER_JOB) % CLIENTS];
-            tokio::spawn(serve(client.lock(format!("bench/{job}")).schedule(cron), job, sender.clone()));
+            let session = &sessions[(job + runner * CLIENTS / RUNNERS_PER_JOB) % CLIENTS];
+            let lock = session.client().lock(format!("bench/{job}")).session(session);
+            tokio::spawn(serve(lock.schedule(cron), job, sender.clone()));
         }
     };
 
