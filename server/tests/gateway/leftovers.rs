@@ -40,7 +40,7 @@ impl Member {
 
     /// Grants a lease with the longest TTL under which a grant leaves no note.
     fn grant(&self, lease: usize) {
-        self.call("/v3/lease/grant", &json!({"ID": lease, "TTL": 120}));
+        self.call("/v3/lease/grant", &json!({"ID": lease, "TTL": 60}));
     }
 
     /// Makes the session 1 the leader of the election `db`, and returns its term.
