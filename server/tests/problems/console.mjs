@@ -6,7 +6,7 @@ globalThis.location = new URL(process.argv[2]);
 const { Cluster } = await import("../../console/lib/cluster.js");
 const { Permissions } = await import("../../console/lib/permissions.js");
 const { currentReport, followProblems } = await import("../../console/lib/problems.js");
-const { loadServices, serviceCondition, withReportedServices } = await import("../../console/lib/registry.js");
+const { loadServices, serviceCondition } = await import("../../console/lib/registry.js");
 
 const cluster = new Cluster(process.argv[2]);
 const end = new AbortController();
@@ -15,5 +15,5 @@ await followProblems(cluster, end.signal);
 const { items } = await loadServices({ cluster, permissions: new Permissions() }, end.signal);
 end.abort();
 
-const services = withReportedServices(items).filter((service) => ["bad", "doubtful"].includes(serviceCondition(service).kind));
+const services = items.filter((service) => ["bad", "doubtful"].includes(serviceCondition(service).kind));
 console.log(JSON.stringify({ ...currentReport(), services: services.map(({ name }) => name) }));
