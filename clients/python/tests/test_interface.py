@@ -1,8 +1,12 @@
 """The types that applications pass and receive."""
 
 import asyncio
+import os
+import subprocess
+import sys
 import time
 from datetime import timedelta
+from pathlib import Path
 
 import pytest
 from support import eventually
@@ -29,6 +33,14 @@ def test_the_types_of_all_handles_are_exported(fake):
     for handle in (fake.kv, fake.lock("a"), election, election.lead(), election.observe()):
         name = type(handle).__name__
         assert name in tenure.__all__ and getattr(tenure, name) is type(handle)
+
+
+def test_generated_stubs_can_be_imported_beside_the_library(tmp_path):
+    (tmp_path / "tenure/v1").mkdir(parents=True)
+    (tmp_path / "tenure/v1/lock_pb2.py").write_text("NAME = 'stub'")
+    program = "from tenure import Client; from tenure.v1.lock_pb2 import NAME; print(NAME)"
+    env = os.environ | {"PYTHONPATH": str(Path(tenure.__file__).parents[1])}
+    assert subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, env=env) == b"stub\n"
 
 
 def test_every_duration_may_be_a_timedelta(server):

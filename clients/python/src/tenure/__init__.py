@@ -9,6 +9,8 @@
 `tenure.aio` has the same for asyncio.
 """
 
+import pkgutil
+
 from ._blocking import Client, Lease, Registered, Resolver
 from ._blocking_grants import Candidacy, Election, Held, Lock, Locked, Term, current
 from ._blocking_kv import Feed, Kv
@@ -35,6 +37,9 @@ from .errors import (
 )
 
 __version__ = "0.8.0"
+
+# The package includes other folders of its name, because stubs generated from the protos are in `tenure/v1`.
+__path__ = pkgutil.extend_path(__path__, __name__)
 
 __all__ = [
     "Busy",
