@@ -15,8 +15,7 @@ import atheris  # type: ignore[import-untyped]
 
 with atheris.instrument_imports(include=["tenure"]):
     from tenure import errors  # type: ignore[import-not-found]
-    from tenure._connection import cluster as _cluster  # type: ignore[import-not-found]
-    from tenure._connection import http as _http
+    from tenure._connection import http as _http  # type: ignore[import-not-found]
     from tenure._connection import responses as _responses
     from tenure._connection import timeline as _timeline
 
@@ -89,10 +88,10 @@ async def read(response: bytes, piece_bytes: int, is_stream: bool) -> tuple[int,
 
 
 def decode(status: int, body: bytes) -> None:
-    cluster = _cluster.Cluster.__new__(_cluster.Cluster)
-    cluster.pin = _timeline.Pin()
+    pin = _timeline.Pin()
     try:
-        message = cluster._decode(cluster.pin.timeline, status, {}, body)
+        message = _responses.decode(status, {}, body)
+        pin.observe(pin.timeline, _responses.cluster_id_of(message), _responses.revision_of(message))
     except _responses.Fault, errors.Error:
         return
     assert isinstance(message, dict)
