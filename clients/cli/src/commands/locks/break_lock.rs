@@ -22,8 +22,8 @@ With the token of a term, it deposes the leader of an election in the same way. 
 --skip-delay ends a lock delay that is in progress, such as one after a recovery.
 
 Examples:
-  tenure break jobs/nightly --token 812 --reason 'the host is dead'
-  tenure break db/main --token 907 --reason 'the primary hangs'
+  tenure break jobs/nightly --token 3178926500001 --reason 'the host is dead'
+  tenure break db/main --token 3178926500042 --reason 'the primary hangs'
   tenure break export --skip-delay";
 
 #[derive(Args)]
