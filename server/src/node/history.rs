@@ -55,18 +55,24 @@ pub async fn read_between(
         }
     }
 
+    // Skip the revisions that changed only other keys. Otherwise each of thousands of watchers that fall
+    // behind in a burst would read the whole burst.
+    let span = view.machine().index().changed_between(interval, from, upto);
+    let Some((from, last_change)) = span else { return Ok((Vec::new(), upto)) };
+
     let result = if large.contains(from) {
         ReadResult::Large(from)
     } else {
         let reads = view.store_reads();
         let view = view.clone();
         let interval = interval.clone();
-        let read = reads.run_in_bulk(move || read_small(&view, &interval, from, upto));
+        let read = reads.run_in_bulk(move || read_small(&view, &interval, from, last_change));
         read.await.map_err(|aborted| Fatal(aborted.to_string()))??
     };
 
     match result {
-        ReadResult::Small(changes, last_revision) => Ok((changes, last_revision)),
+        ReadResult::Small(changes, reached) if reached == last_change => Ok((changes, upto)),
+        ReadResult::Small(changes, reached) => Ok((changes, reached)),
         ReadResult::Large(revision) => {
             let change = large.get_or_load(revision, read_large(view.clone(), revision)).await?;
             Ok((vec![change], revision))

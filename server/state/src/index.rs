@@ -137,6 +137,14 @@ impl History {
         self.last_change(|record_id| record_id.main <= revision.0).map(|(record_id, _)| record_id)
     }
 
+    /// Returns the first and the last revision from `from` to `upto` that changed the key, if any did.
+    fn changed_between(&self, from: Revision, upto: Revision) -> Option<(Revision, Revision)> {
+        let last = self.change_at(upto).filter(|last| last.main >= from.0)?;
+        let earlier = self.older.partition_point(|past| past.main < from.0);
+        let first = self.older.get(earlier).map_or(self.newest.main, |past| past.main);
+        Some((Revision(first), last.revision()))
+    }
+
     /// Returns id and size of the key's record just before `until`, or `None` if the key did not
     /// exist.
     pub(crate) fn value_before(&self, until: RecordId) -> Option<(RecordId, u32)> {
@@ -183,6 +191,8 @@ pub struct Index {
 const RECORD_ID_BYTES: u64 = RecordId::ENCODED_LEN as u64;
 /// Average number of records that a step of a sweep may remove per key. One key may have millions.
 const SWEPT_RECORDS_PER_KEY: usize = 8;
+/// Maximum number of keys that [`Index::changed_between`] examines.
+const NARROWING_KEYS_MAX: usize = 256;
 
 impl Index {
     /// Creates an index that keeps up to `record_bytes_max` bytes of newest records in memory.
@@ -247,6 +257,21 @@ impl Index {
     /// Returns all keys in the interval that have any history, in order.
     pub fn range<'a>(&'a self, interval: &'a Interval) -> impl Iterator<Item = (&'a Key, &'a History)> {
         self.keys.range(interval.bounds())
+    }
+
+    /// Narrows the revisions from `from` to `upto` to the first and the last that changed a key of
+    /// `interval`. Returns `None` if none did, and all those revisions if the interval has many keys.
+    pub fn changed_between(
+        &self,
+        interval: &Interval,
+        from: Revision,
+        upto: Revision,
+    ) -> Option<(Revision, Revision)> {
+        let mut histories = self.range(interval).map(|(_, history)| history);
+        let examined = histories.by_ref().take(NARROWING_KEYS_MAX);
+        let spans = examined.filter_map(|history| history.changed_between(from, upto));
+        let span = spans.reduce(|one, other| (one.0.min(other.0), one.1.max(other.1)));
+        if histories.next().is_some() { Some((from, upto)) } else { span }
     }
 
     /// Returns the keys in `interval` that are greater than `after` and may have existed just
@@ -472,4 +497,44 @@ fn sweep_key(
         history.older.shrink_to(history.older.len() * 2);
     }
     count == obsolete
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn change(index: &mut Index, key: &[u8], main: i64, version: i64) {
+        let record = CachedRecord::default();
+        index.push(
+            key,
+            Newest { main, create: main, version, lease: 0, sub: 0, size: 0, record },
+            Bytes::new(),
+        );
+    }
+
+    #[test]
+    fn revisions_are_narrowed_to_the_changes_of_few_keys() {
+        let mut index = Index::new(0);
+        for (key, main, version) in [("a", 10, 1), ("b", 15, 1), ("a", 20, 2), ("c", 25, 1), ("a", 30, 0)] {
+            change(&mut index, key.as_bytes(), main, version);
+        }
+        let narrow = |index: &Index, range_end: &[u8], from, upto| {
+            let span = index.changed_between(&Interval::new(b"a", range_end), Revision(from), Revision(upto));
+            span.map(|(first, last)| (first.0, last.0))
+        };
+
+        assert_eq!(narrow(&index, b"", 1, 99), Some((10, 30)));
+        assert_eq!(narrow(&index, b"", 10, 20), Some((10, 20)));
+        assert_eq!(narrow(&index, b"", 21, 99), Some((30, 30)), "a deletion is a change");
+        assert_eq!(
+            [(1, 9), (11, 19), (31, 99)].map(|(from, upto)| narrow(&index, b"", from, upto)),
+            [None; 3]
+        );
+        assert_eq!(narrow(&index, b"c", 11, 29), Some((15, 20)));
+
+        for number in 0..NARROWING_KEYS_MAX {
+            change(&mut index, format!("a{number}").as_bytes(), 100 + number as i64, 1);
+        }
+        assert_eq!(narrow(&index, b"c", 11, 29), Some((11, 29)), "the last keys are not examined");
+    }
 }
