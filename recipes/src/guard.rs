@@ -7,6 +7,7 @@
 use std::fmt::Write;
 
 use bytes::Bytes;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use tenure_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use tenure_proto::etcdserverpb::request_op::Request;
 use tenure_proto::etcdserverpb::{Compare, RangeRequest, RequestOp, TxnRequest};
@@ -22,6 +23,8 @@ pub const GUARDS_MAX: usize = 64;
 /// Maximum length of their text in bytes. HTTP libraries accept headers of this size, with room for
 /// others.
 pub const TEXT_BYTES_MAX: usize = 8 << 10;
+/// The ASCII bytes that a guard's text escapes.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
 
 /// Error for a guard string that cannot be parsed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -49,18 +52,8 @@ pub fn compare(key: &[u8], token: Token) -> Compare {
 
 /// Formats a guard as `<key>=<token>`, with the key percent-encoded.
 pub fn text(key: &[u8], token: Token) -> String {
-    const DIGITS: &[u8; 16] = b"0123456789ABCDEF";
-
-    let mut text = String::with_capacity(key.len() + 20);
-    for byte in key {
-        if is_unreserved(*byte) {
-            text.push(char::from(*byte));
-        } else {
-            text.push('%');
-            text.push(char::from(DIGITS[usize::from(byte >> 4)]));
-            text.push(char::from(DIGITS[usize::from(byte & 0xf)]));
-        }
-    }
+    let mut text = String::with_capacity(key.len() + 32);
+    text.extend(percent_encode(key, ESCAPED));
 
     // Writing to a string cannot fail.
     let _ = write!(text, "={token}");
@@ -104,7 +97,7 @@ fn parse_one(part: &str) -> Result<Compare, Malformed> {
         return Err(malformed(part, "the token must be positive"));
     }
 
-    let is_encoded = name.bytes().all(|byte| byte == b'%' || is_unreserved(byte));
+    let is_encoded = name.split('%').all(|run| percent_encode(run.as_bytes(), ESCAPED).to_string() == run);
     let key = unescape(name.as_bytes())
         .filter(|_| is_encoded)
         .ok_or_else(|| malformed(part, "the key is not correctly percent-encoded"))?;
@@ -115,10 +108,6 @@ fn parse_one(part: &str) -> Result<Compare, Malformed> {
         return Ok(Compare { result: CompareResult::Less.into(), ..compare(&key, Token(token.0 + 1)) });
     }
     Ok(compare(&key, token))
-}
-
-fn is_unreserved(byte: u8) -> bool {
-    byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'~' | b'/')
 }
 
 /// Builds the error. `part` comes from a client, so it is shortened and escaped.

@@ -117,12 +117,8 @@ impl RangeCache {
     /// Returns the slots of a key's kind and name, as far as the key has these whole segments.
     fn slots(&self, key: &[u8]) -> impl Iterator<Item = &AtomicI64> {
         let path = key.strip_prefix(ROOT.as_bytes()).unwrap_or_default();
-        let mut hash = 0_usize;
-        let hashes = path.iter().filter_map(move |byte| {
-            hash = hash.wrapping_mul(31).wrapping_add(usize::from(*byte));
-            (*byte == b'/').then_some(hash)
-        });
-        hashes.take(2).map(|hash| &self.changed[hash % SLOTS])
+        let ends = memchr::memchr_iter(b'/', path).take(2);
+        ends.map(|end| &self.changed[xxhash_rust::xxh3::xxh3_64(&path[..end]) as usize % SLOTS])
     }
 
     pub(crate) fn series<S: State>(&self, range: &Range) -> Arc<Series<S>> {

@@ -163,6 +163,14 @@ pub fn part(key: &[u8]) -> Option<(String, Part)> {
     })
 }
 
+/// Returns the segment that follows the name in a lock's key, such as `holder`. Unlike [`part`], it decodes
+/// nothing, so it suits code that runs for every change.
+pub fn role(key: &[u8]) -> Option<&[u8]> {
+    let path = key.strip_prefix(ROOT.as_bytes())?.strip_prefix(KIND.as_bytes())?.strip_prefix(b"/")?;
+    let name_end = memchr::memchr(b'/', path)?;
+    path[name_end + 1..].split(|byte| *byte == b'/').next()
+}
+
 impl Part {
     /// Parses the segments after the lock's name.
     pub(crate) fn parse(role: &[&str]) -> Option<Part> {

@@ -8,6 +8,7 @@ use prost::Message;
 use tenure_proto::tenure::v1::{Health, InstanceRecord};
 
 use tenure_recipes::layout::{ElectionKey, InstanceKey, InternalKey, LockKey, RegistryKey, ServiceKey};
+use tenure_recipes::lock;
 
 /// All counts at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -211,12 +212,18 @@ impl KeyEvent {
 
     /// Classifies the creation or deletion of a key; changes of a value are not events.
     pub fn classify(key: &[u8], created: bool) -> Option<KeyEvent> {
+        // The keys of locks change most often, so they are not parsed.
+        if let Some(role) = lock::keys::role(key) {
+            return match (role, created) {
+                (b"holder" | b"upgraded", true) => Some(KeyEvent::LockGranted),
+                (b"holder" | b"upgraded", false) => Some(KeyEvent::LockEnded),
+                (b"queue", true) => Some(KeyEvent::LockQueued),
+                _ => None,
+            };
+        }
+
         let (on_create, on_delete) = match InternalKey::parse(key)? {
             InternalKey::Session => (KeyEvent::SessionOpened, Some(KeyEvent::SessionEnded)),
-            InternalKey::Lock(_, LockKey::Holder { .. }) => {
-                (KeyEvent::LockGranted, Some(KeyEvent::LockEnded))
-            }
-            InternalKey::Lock(_, LockKey::Queued { .. }) => (KeyEvent::LockQueued, None),
             InternalKey::Election(_, ElectionKey::Leader(_)) => {
                 (KeyEvent::LeaderElected, Some(KeyEvent::LeaderEnded))
             }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
+use smallvec::SmallVec;
 use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_recipes::pager::Pager;
 use tenure_recipes::{Failure, ROOT, lock};
@@ -217,32 +218,22 @@ impl Reconciler {
 
     fn items_for_delivery(&self, delivery: &Delivery) -> WorkItems {
         let mut items = WorkItems::default();
-        let mut buffer = vec![Vec::new(); self.recipes.len()];
         for piece in delivery.pieces.iter() {
-            self.add_items_for_revision(piece, &mut buffer, &mut items);
+            self.add_items_for_revision(piece, &mut items);
         }
         items
     }
 
-    /// Adds the items to reconcile after a revision. `events_by_recipe` is a buffer to reuse.
-    fn add_items_for_revision<'a>(
-        &self,
-        piece: &'a Piece,
-        events_by_recipe: &mut [Vec<&'a Event>],
-        items: &mut WorkItems,
-    ) {
-        events_by_recipe.iter_mut().for_each(Vec::clear);
-        for event in piece.events() {
-            if let Some(index) = self.recipe_index(&event.key) {
-                events_by_recipe[index].push(event);
-            }
-        }
+    /// Adds the items to reconcile after a revision.
+    fn add_items_for_revision(&self, piece: &Piece, items: &mut WorkItems) {
+        let mut events: SmallVec<(usize, &Event), 8> =
+            piece.events().filter_map(|event| Some((self.recipe_index(&event.key)?, event))).collect();
+        events.sort_by_key(|(index, _)| *index);
 
-        for (recipe, recipe_events) in self.recipes.iter().zip(events_by_recipe) {
-            if recipe_events.is_empty() {
-                continue;
-            }
-            let names = (recipe.items_for_events)(&self.store, recipe_events);
+        for group in events.chunk_by(|(one, _), (other, _)| one == other) {
+            let recipe = &self.recipes[group[0].0];
+            let recipe_events: SmallVec<&Event, 8> = group.iter().map(|(_, event)| *event).collect();
+            let names = (recipe.items_for_events)(&self.store, &recipe_events);
             if names.is_empty() {
                 continue;
             }
@@ -319,7 +310,8 @@ pub fn due_locks(_: &LocalStore, events: &[&Event]) -> BTreeSet<String> {
 fn locks_with_deletions(events: &[&Event]) -> BTreeSet<String> {
     // Most revisions change one lock together with its record, and need no sets.
     if let Some(lock_prefix) = events.iter().find_map(|event| event.key.strip_suffix(b"state"))
-        && events.iter().all(|event| name_prefix(&event.key) == Some(lock_prefix))
+        && name_prefix(lock_prefix) == Some(lock_prefix)
+        && events.iter().all(|event| event.key.starts_with(lock_prefix))
     {
         return BTreeSet::new();
     }

@@ -52,9 +52,31 @@ pub const TXN_DEPTH_MAX: usize = 32;
 /// branch. A nested transaction's limit is reduced by the size of its parent.
 pub fn txn(request: &TxnRequest, operations_max: usize) -> CheckResult {
     check_operations(request, operations_max, TXN_DEPTH_MAX)?;
-    WriteSet::of_branch(&request.success)?;
-    WriteSet::of_branch(&request.failure)?;
+    for branch in [&request.success, &request.failure] {
+        if !writes_few_distinct_keys(branch) {
+            WriteSet::of_branch(branch)?;
+        }
+    }
     Ok(())
+}
+
+/// Returns whether a short branch only puts and deletes single keys that all differ. Most do, and need
+/// no [`WriteSet`].
+fn writes_few_distinct_keys(branch: &[RequestOp]) -> bool {
+    const OPERATIONS_MAX: usize = 8;
+
+    fn written_key(op: &RequestOp) -> Option<&[u8]> {
+        match op.request.as_ref()? {
+            Request::RequestPut(put) => Some(&put.key),
+            Request::RequestDeleteRange(delete) if delete.range_end.is_empty() => Some(&delete.key),
+            _ => None,
+        }
+    }
+
+    let is_new = |(index, op)| {
+        written_key(op).is_some_and(|key| branch[..index].iter().all(|other| written_key(other) != Some(key)))
+    };
+    branch.len() <= OPERATIONS_MAX && branch.iter().enumerate().all(is_new)
 }
 
 /// Checks the number and nesting of a transaction's operations, and validates each of them. A
