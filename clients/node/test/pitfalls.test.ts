@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { setImmediate, setTimeout as sleep } from "node:timers/promises";
 
-import { ClosedError, type Held, LostError, StaleError } from "../src/index.js";
+import { BusyError, ClosedError, type Held, LostError, StaleError } from "../src/index.js";
 import {
   block,
   connect,
@@ -180,4 +180,22 @@ test("an owner id is used again, unless an attempt with it may still arrive", as
   await until(async () => (await takeKey()) === (await takeKey()));
   failures = 1;
   assert.notEqual(await takeKey(), await takeKey());
+});
+
+test("hundreds of waiters take turns at the queue", async (t) => {
+  const { locks } = connect(t);
+  const name = unique();
+  const queued = async () =>
+    Number(
+      (await post<{ lock: { waiter_count?: string } }>("/v1/locks/inspect", { name })).lock.waiter_count,
+    );
+
+  const holder = await connect(t).locks.acquire(name);
+  const tokens = Promise.all(Array.from({ length: 600 }, () => locks.request(name, ({ token }) => token)));
+  await until(async () => (await queued()) >= 32);
+  await assert.rejects(locks.acquire(name, { waitMs: 1000 }), BusyError);
+  assert.ok((await queued()) < 300);
+
+  await holder.release();
+  assert.equal(new Set(await tokens).size, 600);
 });

@@ -1,9 +1,11 @@
 """Outages during the wait for a grant."""
 
+import asyncio
+
 import pytest
 from support import PATIENCE, Member, Proxy, background, eventually, post
 
-from tenure import Client, OutcomeUnknown, Refused, Unavailable
+from tenure import Busy, Client, OutcomeUnknown, Refused, Unavailable, aio
 from tenure.testing import FakeServer
 
 
@@ -89,3 +91,27 @@ def test_a_wait_limit_covers_the_record_of_a_job(
     with Client(proxy.endpoint, timeout=timeout) as db:
         error = background(lambda: db.lock(name, wait=0).once(print, per=3600)).exception(PATIENCE)
     assert isinstance(error, (Unavailable, OutcomeUnknown))
+
+
+def test_hundreds_of_waiters_take_turns_at_the_queue(endpoints, other, name):
+    def queued():
+        return int(post("/v1/locks/inspect", name=name)["lock"].get("waiter_count", 0))
+
+    async def main():
+        async with aio.Client(endpoints) as db:
+
+            async def take():
+                async with db.lock(name) as held:
+                    return held.token
+
+            holder = other.lock(name).acquire()
+            tasks = asyncio.gather(*(take() for _ in range(600)))
+            await asyncio.to_thread(eventually, lambda: queued() >= 32)
+            with pytest.raises(Busy):
+                await db.lock(name, wait=1).acquire()
+            assert queued() < 300
+
+            holder.release()
+            assert len(set(await tasks)) == 600
+
+    asyncio.run(main())

@@ -9,6 +9,7 @@
 //! following                        when the client moves to another cluster
 //! split                            endpoints that lead to two clusters
 //! multiplexer                      one stream for frequent acquisitions and releases
+//! lines                            a bound on the requests that wait for one lock
 //! feed                             streams that reconnect
 //! lifecycle  tls                   connection states and closing; certificate files
 //! error  hint  clock               errors, and which calls may be repeated; this machine's clock
@@ -28,6 +29,7 @@ pub(crate) mod feed;
 pub(crate) mod following;
 pub(crate) mod hint;
 pub(crate) mod lifecycle;
+pub(crate) mod lines;
 pub(crate) mod login;
 pub(crate) mod multiplexer;
 pub(crate) mod options;

@@ -1,10 +1,16 @@
 import { now } from "../clock.js";
 import { Latch, type Stops, waitAny } from "../latch.js";
 
-/** Limits concurrent calls, and so the number of connections. Admits them in order. */
+const COUNT = 32;
+
+/** Limits concurrent calls or requests. Admits them in order. */
 export class Slots {
-  #free = 32;
+  #free = COUNT;
   readonly #queue = new Set<Latch>();
+
+  get isIdle(): boolean {
+    return this.#free === COUNT;
+  }
 
   /** Returns whether the caller has got a slot, which it must give back. */
   async take(stops: Stops, giveUp: number): Promise<boolean> {

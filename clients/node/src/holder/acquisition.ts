@@ -4,12 +4,19 @@ import { inBackground } from "../background.js";
 import { backoff, now } from "../clock.js";
 import { ATTEMPT_MS } from "../connection/cluster.js";
 import { type Message, revisionOf } from "../connection/response.js";
+import { Slots } from "../connection/slots.js";
 import { BusyError, isOutage, isRefusal, LostError } from "../errors.js";
 import { Latch, type Stops, throwIfStopped, waitAny } from "../latch.js";
 import { describe } from "../text.js";
 import type { Grace } from "./grace.js";
 import type { LiveRank, Reading } from "./rank.js";
 import { BRIEFLY_MS, describeEnd, type Guard, type Session } from "./session.js";
+
+/**
+ * Number of a session's acquisitions beyond which requests take turns at joining a lock's queue. Every
+ * handover sends a report of all queued requests, so thousands would slow it down.
+ */
+const CROWD = 256;
 
 /** The response to Acquire or Stand. */
 interface Response extends Message {
@@ -159,6 +166,22 @@ export class Acquisition {
   /** Waits for the grant, which may be invalid on arrival. Throws `BusyError` at the time `giveUp`. */
   async request(giveUp: number, callerStops: Stops): Promise<void> {
     const stops = [...callerStops, this.loss];
+    const { lines, acquisitions } = this.session;
+    const isCrowded = acquisitions.size > CROWD || lines.has(this.subject);
+    if (!isCrowded || this.claim.kind !== "lock") return this.#request(giveUp, stops);
+
+    const line = lines.get(this.subject) ?? new Slots();
+    lines.set(this.subject, line);
+    if (!(await line.take(stops, giveUp))) return this.#request(giveUp, stops);
+    try {
+      return await this.#request(giveUp, stops);
+    } finally {
+      line.giveBack();
+      if (line.isIdle) lines.delete(this.subject);
+    }
+  }
+
+  async #request(giveUp: number, stops: Stops): Promise<void> {
     await this.#awaitPredecessors(giveUp, stops);
     const queues = now() < giveUp;
     const liveRank = this.claim.kind === "term" ? this.claim.liveRank : undefined;

@@ -6,6 +6,7 @@ import { randomUUID } from "node:crypto";
 import { inBackground } from "../background.js";
 import { backoff, now, renewalInterval } from "../clock.js";
 import { ATTEMPT_MS, type Cluster } from "../connection/cluster.js";
+import type { Slots } from "../connection/slots.js";
 import type { Timeline } from "../connection/timeline.js";
 import { isOutage, LostError, RefusedError } from "../errors.js";
 import { join, Latch, onAny, type Stops, waitAny } from "../latch.js";
@@ -62,6 +63,8 @@ export class Session {
   readonly loss = new Latch();
   /** By id, in the order of their creation, until they have ended. */
   readonly acquisitions = new Map<string, Acquisition>();
+  /** The turns at joining the queues of locks, by subject, while the session is crowded. */
+  readonly lines = new Map<string, Slots>();
   /** The newest report. */
   report = { revision: 0n, entries: new Map<string, Entry>() };
   #knownRevision = 1n;

@@ -17,6 +17,7 @@ use super::clock::Moment;
 use super::error::{CLUSTER_CHANGED, Error, Fault, WRONG_CLUSTER, ignoring_cluster, refusing_cluster};
 use super::failures::Failures;
 use super::lifecycle::Lifecycle;
+use super::lines::Lines;
 use super::login::{Channel, Login};
 use super::options::Options;
 use super::pin::Generation;
@@ -50,6 +51,7 @@ struct Shared {
     options: Options,
     lifecycle: Lifecycle,
     burst_turns: Semaphore,
+    lines: Lines,
 }
 
 /// Number of operations of a burst that are in progress at a time.
@@ -105,7 +107,8 @@ impl Client {
         let login = Arc::default();
         let pool = Arc::new(Pool::new(endpoints, &options, secure, &login)?);
         let burst_turns = Semaphore::new(BURST_MAX);
-        let shared = Arc::new(Shared { pool, login, options, lifecycle: Lifecycle::new(), burst_turns });
+        let (lifecycle, lines) = (Lifecycle::new(), Lines::default());
+        let shared = Arc::new(Shared { pool, login, options, lifecycle, burst_turns, lines });
         Ok(Client { shared, generation: None, deadline: None, is_lengthy: false, attachment: Arc::default() })
     }
 
@@ -219,6 +222,10 @@ impl Client {
 
     pub(crate) fn lifecycle(&self) -> &Lifecycle {
         &self.shared.lifecycle
+    }
+
+    pub(crate) fn lines(&self) -> &Lines {
+        &self.shared.lines
     }
 
     /// Runs `operation` in its turn among those that come in bursts, as the starts of a thousand jobs do.

@@ -26,6 +26,7 @@ use crate::connection::clock::{Moment, whole_seconds};
 use crate::connection::error::Error;
 use crate::holder::acquisition::{ACQUISITION_ENDED, Acquisition, Identity, Kind};
 use crate::holder::held::Held;
+use crate::holder::nesting;
 use crate::holder::session::{Session, with_process_labels};
 use crate::holder::waiter::{ReplaceableSession, SessionSource, Wait};
 
@@ -195,16 +196,23 @@ impl Lock {
         &self,
         limit: Option<Duration>,
     ) -> Result<Option<Locked>, Error> {
-        let wait = Wait::new(limit);
-        let acquire = |session| self.acquire_in(session, wait, limit.is_some());
-        self.session.wait(&self.client, Kind::Lock, self.ttl, wait, acquire).await
+        self.acquire_in_turn(Wait::new(limit), limit.is_some()).await
     }
 
     /// Waits for the lock without a limit, also through outages.
     pub(crate) async fn acquire_patiently(&self) -> Result<Option<Locked>, Error> {
         let has_limit = false;
-        let acquire = |session| self.acquire_in(session, Wait::patient(), has_limit);
-        self.session.wait(&self.client, Kind::Lock, self.ttl, Wait::patient(), acquire).await
+        self.acquire_in_turn(Wait::patient(), has_limit).await
+    }
+
+    /// Waits behind this client's earlier requests for the lock, and then in the lock's queue. A request
+    /// under another grant does not wait in the process, where a deadlock would not be detected.
+    async fn acquire_in_turn(&self, wait: Wait, has_limit: bool) -> Result<Option<Locked>, Error> {
+        let place = self.client.lines().join(&self.spec.name);
+        let _turn = if nesting::enclosing().is_empty() { place.turn(wait.deadline).await } else { None };
+
+        let acquire = |session| self.acquire_in(session, wait, has_limit);
+        self.session.wait(&self.client, Kind::Lock, self.ttl, wait, acquire).await
     }
 
     /// Waits for the lock in one session. If the server ends the request or the grant before the

@@ -46,6 +46,26 @@ async fn holder_token(client: &Client, name: &str) -> Option<i64> {
     client.lock(name).inspect().await.unwrap().holders.first().map(|holder| holder.token)
 }
 
+#[tokio::test]
+async fn hundreds_of_waiters_take_turns_at_the_queue() {
+    let cluster = Cluster::single();
+    let client = cluster.client();
+    let session = client.session(Duration::from_secs(60)).await.unwrap();
+    let lock = client.lock("x").session(&session);
+    let queued = || async { lock.inspect().await.unwrap().lock.unwrap().waiter_count };
+
+    let holder = lock.acquire().await.unwrap();
+    let take = |lock: tenure_client::Lock| async move { lock.run(|held| async move { held.token() }).await };
+    let waiters: tokio::task::JoinSet<_> = std::iter::repeat_n(lock.clone(), 300).map(take).collect();
+    wait_until("the queue has filled", || async { queued().await >= 256 }).await;
+    assert!(lock.acquire_within(Duration::from_secs(1)).await.unwrap().is_none());
+    assert_eq!(queued().await, 256);
+
+    let first = holder.token();
+    holder.release().await.unwrap();
+    assert!(waiters.join_all().await.into_iter().all(|token| token.unwrap() > first));
+}
+
 /// L20, E14.
 #[tokio::test]
 async fn lock_is_released_only_after_the_work_ends() {

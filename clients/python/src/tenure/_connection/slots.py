@@ -18,6 +18,11 @@ class Slots:
         self._holders: set[object] = set()
         self._waiting: OrderedDict[Latch, None] = OrderedDict()
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether nobody has a slot."""
+        return not self._holders
+
     def queue(self) -> Latch:
         """Return a latch that is set once the caller has a slot. It must be passed to `leave`."""
         admitted = Latch()

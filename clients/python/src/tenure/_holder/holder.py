@@ -19,6 +19,7 @@ from .. import _clock, _loop
 from .._callbacks import log
 from .._connection.cluster import Cluster
 from .._connection.responses import Fault, Message
+from .._connection.slots import Slots
 from .._latch import Interrupted, Latch, ignore_error, schedule, unless, wait_any
 from .._warnings import warn
 from ..errors import Error, Lost, Refused, Unavailable
@@ -69,6 +70,8 @@ class HolderSession(Session):
         self.candidacies: dict[tuple[str, str], Acquisition] = {}
         #: The acquisitions whose calls wait at the server for a lock.
         self.waiting: set[Acquisition] = set()
+        #: The turns at joining the queues of locks, by subject, while the session is crowded.
+        self.lines: dict[str, Slots] = {}
 
         #: The newest report: its revision, and its entries by acquisition id.
         self.report_revision = 0

@@ -16,6 +16,7 @@ from .._clock import Duration
 from .._connection.first_attempt import FirstAttempt
 from .._connection.options import ATTEMPT_TIMEOUT
 from .._connection.responses import Message
+from .._connection.slots import Slots
 from .._holder.acquisition import HELD_TOO_LONG, RELEASED, STOP_GRACE, Acquisition, Around, acquire
 from .._holder.holder import ABANDONED_MAX, HolderSession, with_identity
 from .._holder.scope import Scope, Scopes
@@ -30,6 +31,9 @@ from .runner import Runner, schedule_of
 _FIRST_WAIT = 1.0
 #: Maximum number of such requests per session. Other waiters need no connection at all.
 _WAITING_CALLS_MAX = 8
+#: With more acquisitions in a session, requests take turns, of which each lock has `_TURNS`. Every handover
+#: sends a report of all queued requests, so thousands would slow it down.
+_CROWD, _TURNS = 256, 32
 _ACQUIRE = "/v1/locks/acquire"
 _RELEASE = "/v1/locks/release"
 
@@ -268,7 +272,7 @@ class Lock(Holding[Locked]):
         session = scope.usable_session(self._ttl)
         if session is None or len(session.abandoned) >= ABANDONED_MAX or not scope.cluster.split.is_ruled_out:
             return None
-        return _LockAcquisition(self, scope, session, around)
+        return None if _is_crowded(session) else _LockAcquisition(self, scope, session, around)
 
     async def _acquire(
         self, around: Around, caller: object, for_block: bool = False, begun: _LockAcquisition | None = None
@@ -289,6 +293,10 @@ class Lock(Holding[Locked]):
             acquisition = await acquire(scope, create, self._ttl, self._wait, refusal, begun=begun)
         acquisition.hand_to(caller, around, for_block)
         return Locked(acquisition)
+
+
+def _is_crowded(session: HolderSession) -> bool:
+    return len(session.acquisitions) > _CROWD or bool(session.lines)
 
 
 class _LockAcquisition(Acquisition):
@@ -340,8 +348,21 @@ class _LockAcquisition(Acquisition):
 
     async def request(self, give_up: float) -> list[Message]:
         job = self._lock._waiting_job
-        request = self._request(give_up)
+        # A nested request does not wait in the process, where a deadlock would not be detected.
+        takes_turn = _is_crowded(self.session) and not self._message and not any(self._outer)
+        request = self._request_in_turn(give_up) if takes_turn else self._request(give_up)
         return await (request if job is None else job.wait(self, request))
+
+    async def _request_in_turn(self, give_up: float) -> list[Message]:
+        line = self.session.lines.setdefault(self.subject, Slots(_TURNS))
+        admitted = line.queue()
+        try:
+            await wait_any(admitted, timeout=give_up - _clock.now())
+            return await self._request(give_up)
+        finally:
+            line.leave(admitted)
+            if line.is_idle:
+                self.session.lines.pop(self.subject, None)
 
     def _prepare(self, give_up: float) -> None:
         """Compose the first request."""

@@ -19,6 +19,7 @@ final class Holder {
 
   final Cluster cluster;
   final List<Campaign> campaigns = new CopyOnWriteArrayList<>();
+  final Lines lines = new Lines();
   private final long ttl;
 
   private final ReentrantLock opening = new ReentrantLock();

@@ -1,6 +1,7 @@
 package org.example.tenure;
 
 import java.util.Optional;
+import java.util.concurrent.Semaphore;
 import java.util.function.Predicate;
 import org.jspecify.annotations.Nullable;
 
@@ -91,7 +92,20 @@ final class Waiter {
     if (waitSeconds > 0) {
       holder.checkNotNested(claim);
     }
+    if (claim.isTerm() || waitSeconds == 0) {
+      return tryInSessions();
+    }
 
+    Semaphore place = holder.lines.join(claim.name());
+    try {
+      limit.notAfter(giveUpAt).await(place::tryAcquire);
+      return tryInSessions();
+    } finally {
+      holder.lines.leave(claim.name(), place);
+    }
+  }
+
+  private Optional<Held> tryInSessions() {
     while (!isRefused()) {
       try {
         session = holder.session(limit.atMost(cluster.timeout));

@@ -21,11 +21,32 @@ import java.util.concurrent.FutureTask;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.TimeUnit;
+import java.util.stream.Stream;
 import org.junit.jupiter.api.Test;
 
 /** Faults that users have reported of other lock libraries. */
 final class PitfallsTest extends ClientTestBase {
   private static final Duration SHORT_TTL = Duration.ofSeconds(4);
+
+  @Test
+  void hundredsOfWaitersTakeTurnsAtTheQueue() throws Exception {
+    Held holder = fixtures.client().lock(name).acquire();
+    List<Future<Long>> waiters =
+        Stream.generate(
+                () -> background(() -> db.lock(name).<Long, RuntimeException>call(Held::token)))
+            .limit(320)
+            .toList();
+    eventually(() -> count("waiter_count") >= 256);
+    assertThrows(
+        BusyException.class,
+        () -> db.lock(name).waitAtMost(Duration.ofSeconds(1)).acquire().close());
+    eventually(() -> count("waiter_count") == 256);
+
+    holder.close();
+    for (Future<Long> waiter : waiters) {
+      assertTrue(waiter.get() > holder.token());
+    }
+  }
 
   @Test
   void lostTermNeverReturnsAndCampaigningContinues() throws Exception {
