@@ -32,6 +32,8 @@ import { messageOf } from "./text.js";
 /** @type {Field} */
 export const REASON = { name: "reason", label: "Reason" };
 
+/** Time limit for loading the page after an action, in milliseconds. */
+const RELOAD_TIMEOUT = 5_000;
 const CHANGED = "The state that the form showed has changed";
 
 /** @param {unknown} isUnchanged whether a response says that the action's condition was met; throws otherwise */
@@ -187,5 +189,8 @@ export class Actions {
       this.#outcome = { text: failureOfChange(error), isFailure: true };
     }
     if (this.#open === open) this.#open = undefined;
+
+    // The page shows the effect at once. After a failure, its next regular load does.
+    this.#load(AbortSignal.timeout(RELOAD_TIMEOUT)).catch(() => {});
   }
 }

@@ -148,6 +148,16 @@ function limits({ cluster, permissions }, { isWhole }) {
 }
 
 /**
+ * Returns whether an election is known to have no eligible candidate outside a host.
+ *
+ * @param {{placements?: any[]}} election
+ * @param {string[]} hostNames
+ */
+function standsOnlyOn({ placements }, hostNames) {
+  return placements?.every(({ leads, ineligible, hosts: names = [] }) => leads || ineligible || hostNames.some((name) => names.includes(name)));
+}
+
+/**
  * @param {Context} context
  * @param {Host} host
  * @param {Service[]} services
@@ -158,14 +168,17 @@ function draining(context, host, services) {
   const undrained = new Set(writable(context, host).filter(({ drain }) => !drain?.persistent));
   const emptied = services.filter((service) => service.routable > 0 && service.instances.every((one) => !one.routable || undrained.has(one)));
   const movable = new Map([...host.elections].filter(([name]) => context.permissions.allow("WRITE", below("election", { name }))));
-  const led = host.terms.map(({ name }) => name).filter((name) => movable.has(name));
+  const terms = host.terms.filter(({ name }) => movable.has(name));
+  const { leaving = [], staying = [] } = Object.groupBy(terms, (one) => (standsOnlyOn(one, movable.get(one.name) ?? []) ? "staying" : "leaving"));
+  const nameList = (/** @type {any[]} */ elections) => listed(elections, ({ name }) => name);
   return {
     label: "Drain host",
-    isPermitted: undrained.size + led.length > 0,
-    seen: [[...undrained].map(instanceRequest), led, emptied.map(({ name }) => name)],
+    isPermitted: undrained.size + terms.length > 0,
+    seen: [[...undrained].map(instanceRequest), ...[leaving, staying, emptied].map((group) => group.map(({ name }) => name))],
     says: [
       `${count(undrained.size, "instance")} on ${host.name} will receive no new traffic, with 5 minutes to finish in-flight work. Locks stay.`,
-      led.length > 0 && [" Leadership of ", listed(led, String), " will pass to other candidates."],
+      leaving.length > 0 && [" Leadership of ", nameList(leaving), " will pass to another host, if a candidate there can take over."],
+      staying.length > 0 && h("strong", {}, " Leadership of ", nameList(staying), " stays, because no other host has an eligible candidate."),
       limits(context, host),
       emptied.length > 0 && h("strong", {}, ` No other host serves ${emptied.map((service) => service.name).join(", ")}.`),
     ],

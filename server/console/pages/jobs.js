@@ -158,7 +158,7 @@ export function jobView(context, name, loaded) {
   const { actions } = context;
   return loaded.view(
     ([job]) => [
-      h("p", { key: "job", class: "summary" }, "Last run: ", jobResult(job)),
+      h("p", { key: "job", class: "summary" }, "Last run: ", jobResult(job), job.status?.pause && [" ", nextSlot(job)]),
       lastRun(job),
       job.status && h("div", { key: "buttons" }, actions.buttons("job", ...jobActions(context, job))),
       actions.form("job"),
@@ -241,7 +241,7 @@ function scheduleOf({ status }) {
       ["Paused", pause && [time(pause.since_unix_ms), pause.by && ` by ${pause.by}`, pause.reason && `: ${pause.reason}`]],
       ["Not started", status.unstarted_slot && time(status.unstarted_slot * 1_000)],
       ["Triggered", status.manual_run && time(status.manual_run.requested_unix_ms)],
-      ["Next slots", next_times.join(", ")],
+      ["Next slots", !pause && next_times.join(", ")],
       ["Start within", schedule.start_within_s && span(Number(schedule.start_within_s))],
       ["Retries", schedule.retries],
       ["Runners", processes.join(", ") || (status.served ? "none" : "none; an outside scheduler starts it")],

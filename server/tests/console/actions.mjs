@@ -77,6 +77,8 @@ testInTab("a job is triggered, paused and resumed", async ({ context, page, open
   await press("Pause");
   await page.keyboard.type("bad data\n");
   await appears("by console: bad data");
+  assert.match(await page.locator(".summary").first().innerText(), /paused/u);
+  assert.equal(await page.getByText("Next slots").count(), 0);
   await press("Resume");
   await submit();
   assert.equal(await outcome(), "report was resumed.");
@@ -106,7 +108,7 @@ testInTab("a host's drain moves its leader, and names an election without a succ
 
   await open("hosts/patched");
   await press("Drain host");
-  assert.match(await form(), /Leadership of lonely, movable will pass/u);
+  assert.match(await form(), /Leadership of movable will pass.*Leadership of lonely stays, because no other host/u);
   await submit();
   assert.match(await outcome(), /second is the leader of movable\. lonely still depends on this host.*none stands/u);
   assert.deepEqual([await leaderOf("movable"), await leaderOf("lonely")], ["second", "first"]);
