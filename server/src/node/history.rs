@@ -35,7 +35,13 @@ pub async fn read(
     large: &LargeChanges,
     request: &HistoryRequest,
 ) -> Result<(Vec<IndexedChange>, Revision), Fatal> {
-    read_between(view, large, &request.interval, request.from, request.upto).await
+    let (changes, reached) = read_between(view, large, &request.interval, request.from, request.upto).await?;
+
+    // The watcher also skips the following changes of other keys, which it would have to scan in memory.
+    let machine = view.machine();
+    let current = machine.revision().max(reached);
+    let later = machine.index().changed_between(&request.interval, reached.next(), current);
+    Ok((changes, later.map_or(current, |(first, _)| Revision(first.0 - 1))))
 }
 
 /// Does [`read`] without a watcher.

@@ -99,7 +99,8 @@ impl Watchers {
     /// is no longer waiting for this request.
     ///
     /// `changes` must contain, in order, every matching change from `request.from` to `upto`; other
-    /// events are filtered out. `upto` may be below `request.upto`, to read one batch at a time.
+    /// events are filtered out. `upto` may be below `request.upto`, to read one batch at a time, or
+    /// above it, which spares the watcher a scan of the ring.
     pub fn receive_history(&mut self, request: &HistoryRequest, upto: Revision, changes: &[Arc<Change>]) {
         let changes: Vec<_> = changes.iter().cloned().map(IndexedChange::new).collect();
         self.receive_indexed_history(request, upto, &changes);
@@ -114,7 +115,8 @@ impl Watchers {
         upto: Revision,
         changes: &[IndexedChange],
     ) {
-        debug_assert!((request.from..=request.upto).contains(&upto));
+        debug_assert!(request.from <= upto);
+        let upto = upto.min(self.ring.last());
         debug_assert!(changes.is_sorted_by(|a, b| a.change.revision < b.change.revision));
         let Some(slot) = self.finish_history_read(request) else { return };
         let watcher = self.watchers.get_mut(slot).expect("the watcher was just found");

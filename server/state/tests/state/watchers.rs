@@ -546,6 +546,22 @@ fn watcher_behind_ring_is_served_from_history() {
 }
 
 #[test]
+fn history_beyond_the_request_replaces_the_scan_of_the_ring() {
+    let mut hub = Hub::new(SMALL);
+    let stream = hub.watch(key("a"));
+    hub.publish(&[Put("a")]);
+    hub.publish_puts("b", 6);
+
+    // The store can be ahead of the watchers.
+    let (request, _) = hub.pull_request(stream);
+    hub.watchers.receive_history(&request, Revision(20), &hub.history);
+    assert_eq!(hub.drain(stream), ["0@8: 2+a"]);
+
+    hub.publish(&[Put("a")]);
+    assert_eq!(hub.drain(stream), ["0@9: 9+a"]);
+}
+
+#[test]
 fn history_can_arrive_in_parts_between_changes() {
     let mut hub = Hub::new(SMALL);
     hub.publish_puts("a", 8);

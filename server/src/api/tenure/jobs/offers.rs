@@ -35,8 +35,7 @@ pub struct Offers {
     has_announced_wait: bool,
     /// The time up to which nothing is due unless the watch reports a change.
     until_unix_ms: i64,
-    /// With its first key.
-    watch: Option<(Vec<u8>, Watch)>,
+    watch: Option<Watch>,
     offered: Option<Turn>,
     unused_offers: u32,
 }
@@ -106,21 +105,17 @@ impl Offers {
                 return Ok(Some(ServeJobResponse::default()));
             }
 
-            let (Some(presence), Some((_, watch))) = (&self.presence, &mut self.watch) else {
+            let (Some(presence), Some(watch)) = (&self.presence, &mut self.watch) else {
                 return Ok(None);
             };
             let due_in_ms = self.until_unix_ms.saturating_sub(self.store.unix_ms() - self.lag_ms).max(1);
             tokio::select! {
                 biased;
                 () = presence.lost() => return Ok(None),
-                change = watch.next() => {
-                    self.until_unix_ms = 0;
-                    match change {
-                        Ok(_) => {}
-                        Err(Failure::Compacted { .. }) => self.watch = None,
-                        Err(failure) => return Err(failure.into()),
-                    }
-                }
+                change = watch.next() => match change {
+                    Ok(_) | Err(Failure::Compacted { .. }) => self.until_unix_ms = 0,
+                    Err(failure) => return Err(failure.into()),
+                },
                 () = sleep(silence.min(Duration::from_millis(due_in_ms.unsigned_abs()))) => {}
             }
         }
@@ -168,10 +163,9 @@ impl Offers {
         let Some(outlook) = presence.seat.look(&self.store, unix_ms).await? else { return Ok(None) };
         let Outlook { turn, until_unix_ms, watched: (key, range_end), revision } = outlook;
 
-        if self.watch.as_ref().is_none_or(|(watched, _)| *watched != key) {
-            self.watch = None;
-            self.watch = Some((key.clone(), self.store.watch(key, range_end, revision + 1).await?));
-        }
+        // A new watch starts after the outlook. The old one may be far behind in a burst, and would catch up.
+        self.watch = None;
+        self.watch = Some(self.store.watch(key, range_end, revision + 1).await?);
         self.until_unix_ms = until_unix_ms;
         Ok(Some(turn))
     }
