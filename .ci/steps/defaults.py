@@ -125,7 +125,7 @@ COPIES: dict[Source, list[Text]] = {
         Text(CONCEPTS, "Start with the default of {}"),
         Text("docs/getting-started.md", "(TTL) of {}"),
     ],
-    Flag("tenure elect --ttl"): [Text("README.md", "takes over after 10 to {}")],
+    Flag("tenure elect --ttl"): [Text("README.md", "expires after 10 to {}")],
     Flag("tenure elect --check-failures"): [Text(COMMANDS, "{} failed checks in a row")],
     Constant("clients/cli/src/commands/elections/elect.rs", "UNHEALTHY_GRACE"): [
         Text(COMMANDS, "check keeps failing | {}")
