@@ -140,10 +140,11 @@ fn restarted_member_that_waits_for_a_quorum_serves_the_console_but_no_data() {
     cluster.members.iter_mut().for_each(Server::kill);
     cluster.members[0].spawn();
 
-    let status = status_when(&cluster.members[0], "the member has sampled its files", |status| {
-        status.file_bytes > 0 && status.members.len() == 2
+    // A former follower remembers its leader for one election timeout.
+    let status = status_when(&cluster.members[0], "the member has its files and no leader", |status| {
+        status.file_bytes > 0 && status.members.len() == 2 && !status.has_leader
     });
-    assert!(status.waiting.is_some() && !status.has_leader, "{status:?}");
+    assert!(status.waiting.is_some(), "{status:?}");
     assert_eq!(status.quorum.unwrap().missing.len(), 1);
 
     let port = cluster.members[0].launch.client_port;

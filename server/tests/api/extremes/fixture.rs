@@ -233,6 +233,7 @@ fn defaults(name: &str) -> HashMap<&'static str, Value> {
             json!(name),
             "name names key service ids id role user owner_id candidate_id to_candidate_id transfer_id reason host",
         ),
+        (json!(name), "Condition.locks"),
         (json!(PASSWORD), "password"),
         (json!(3_600), "TTL ttl Registration.ttl_s JobTrigger.period_s"),
         (json!(1_719_788_400_000_i64), "JobTrigger.unix_ms ServeJobRequest.unix_ms"),
@@ -245,6 +246,7 @@ fn defaults(name: &str) -> HashMap<&'static str, Value> {
             "locks registration endpoints heartbeats services policy leader perm create_request request_put trigger schedule condition",
         ),
         (Value::Null, "LeaseGrantRequest.ID HealthCheckRequest.service Registration.session"),
+        (Value::Null, "KillSessionRequest.condition SetHostDrainRequest.condition"),
     ];
     groups
         .into_iter()
