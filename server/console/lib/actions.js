@@ -190,7 +190,7 @@ export class Actions {
     }
     if (this.#open === open) this.#open = undefined;
 
-    // The page shows the effect at once. After a failure, its next regular load does.
+    // Load the page again, so that it shows the effect at once. If this load fails, the next regular one shows it.
     this.#load(AbortSignal.timeout(RELOAD_TIMEOUT)).catch(() => {});
   }
 }
