@@ -353,16 +353,26 @@ impl Member {
     }
 }
 
-/// Formats a number of bytes.
+/// Formats a number of bytes, with at most one decimal below 100 MiB.
 pub fn size(bytes: u64) -> String {
     let kib = bytes as f64 / 1_024.0;
-    if kib < 1_024.0 { format!("{kib:.1} KiB") } else { format!("{:.0} MiB", kib / 1_024.0) }
+    match kib / 1_024.0 {
+        ..1.0 => format!("{kib:.1} KiB"),
+        mib @ ..100.0 => format!("{} MiB", (mib * 10.0).round() / 10.0),
+        mib => format!("{mib:.0} MiB"),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::Severity;
     use super::*;
+
+    #[test]
+    fn small_sizes_keep_a_decimal() {
+        let texts = [1_536, 1_400 << 10, 8 << 20, 462_300 << 10].map(size);
+        assert_eq!(texts, ["1.5 KiB", "1.4 MiB", "8 MiB", "451 MiB"]);
+    }
 
     fn member(facts: MemberFacts) -> Member {
         Member { name: "m1".to_owned(), has_sent_facts: true, facts, ..Member::default() }
