@@ -28,7 +28,7 @@ COPY --from=files --chown=65532:65532 /image/top/ /
 ARG COMMIT=
 LABEL org.opencontainers.image.title="Tenure" \
       org.opencontainers.image.description="Coordination service: leases, locks, elections and a registry" \
-      org.opencontainers.image.version="0.8.0" \
+      org.opencontainers.image.version="0.9.0" \
       org.opencontainers.image.revision="${COMMIT}" \
       org.opencontainers.image.licenses="Apache-2.0" \
       org.opencontainers.image.url="https://example.org/tenure" \

@@ -5,7 +5,7 @@
   <parent>
     <groupId>org.example.tenure</groupId>
     <artifactId>tenure-parent</artifactId>
-    <version>0.8.0</version>
+    <version>0.9.0</version>
     <relativePath>../../clients/java</relativePath>
   </parent>
   <artifactId>tenure-bench</artifactId>

@@ -4,7 +4,7 @@
 
   <groupId>org.example.tenure</groupId>
   <artifactId>tenure-parent</artifactId>
-  <version>0.8.0</version>
+  <version>0.9.0</version>
   <packaging>pom</packaging>
   <name>Tenure for Java</name>
   <description>The settings that Tenure's Java modules share</description>

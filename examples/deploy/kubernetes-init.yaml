@@ -53,7 +53,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: init
-          image: registry.example.org/tenure:0.8.0
+          image: registry.example.org/tenure:0.9.0
           command: ["/usr/local/bin/tenure", "init"]
           args: ["--auth", "--data-dir=/var/lib/tenure/data"]
           resources:

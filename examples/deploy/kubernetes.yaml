@@ -110,7 +110,7 @@ spec:
             matchLabels: *labels
       containers:
         - name: tenured
-          image: registry.example.org/tenure:0.8.0
+          image: registry.example.org/tenure:0.9.0
           command: ["/usr/local/bin/tenured"]
           args:
             - --name=$(POD_NAME)

@@ -20,7 +20,7 @@
     <dependency>
       <groupId>org.example.tenure</groupId>
       <artifactId>tenure-spring</artifactId>
-      <version>0.8.0</version>
+      <version>0.9.0</version>
     </dependency>
     <dependency>
       <groupId>net.javacrumbs.shedlock</groupId>

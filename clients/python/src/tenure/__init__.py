@@ -36,7 +36,7 @@ from .errors import (
     Untrusted,
 )
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"
 
 # The package includes other folders of its name, because stubs generated from the protos are in `tenure/v1`.
 __path__ = pkgutil.extend_path(__path__, __name__)
