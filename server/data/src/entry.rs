@@ -115,7 +115,8 @@ impl Proposal {
     pub fn encode(command: Command, extra_capacity: usize) -> Vec<u8> {
         let payload = LogPayload { kind: Some(log_payload::Kind::Command(command)), ..LogPayload::default() };
         let mut bytes = Vec::with_capacity(payload.encoded_len() + extra_capacity);
-        payload.encode(&mut bytes).expect("encoding into a Vec cannot fail");
+        // Unlike `encode`, this does not compute the length again.
+        payload.encode_raw(&mut bytes);
         bytes
     }
 

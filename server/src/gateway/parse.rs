@@ -14,9 +14,11 @@ use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use base64::{Engine, alphabet};
 use prost::encoding::{WireType, encode_key, encode_varint};
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
+use serde::Deserialize;
 use serde::de::{
     DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor,
 };
+use smallvec::SmallVec;
 
 use super::unknown::UnknownFields;
 
@@ -27,6 +29,8 @@ const STANDARD: GeneralPurpose = GeneralPurpose::new(&alphabet::STANDARD, BASE64
 const URL_SAFE: GeneralPurpose = GeneralPurpose::new(&alphabet::URL_SAFE, BASE64);
 /// Maximum number of characters of the request that an error quotes.
 const QUOTED_CHARS_MAX: usize = 64;
+/// Maximum initial capacity of the output. It holds a request for a lock without growing.
+const RESERVED_BYTES_MAX: usize = 512;
 
 /// A converted request.
 #[derive(Debug, Default)]
@@ -43,7 +47,8 @@ pub struct Parsed {
 /// Fails if the input is not valid JSON, does not match the message type, or has lists whose
 /// encoding exceeds `bytes_max`.
 pub fn parse(json: &[u8], descriptor: &MessageDescriptor, bytes_max: usize) -> Result<Parsed, String> {
-    let mut output = Output { parsed: Parsed::default(), bytes_max };
+    let bytes = Vec::with_capacity(json.len().min(RESERVED_BYTES_MAX));
+    let mut output = Output { parsed: Parsed { bytes, ..Parsed::default() }, bytes_max };
     if !json.iter().all(u8::is_ascii_whitespace) {
         let mut reader = serde_json::Deserializer::from_slice(json);
         let root = Value {
@@ -61,6 +66,11 @@ struct Output {
     parsed: Parsed,
     bytes_max: usize,
 }
+
+/// A name in a JSON object, which is copied only if it has an escape.
+#[derive(Deserialize)]
+#[serde(transparent)]
+struct Name<'a>(#[serde(borrow)] Cow<'a, str>);
 
 /// The JSON value that a field takes.
 enum Shape {
@@ -123,7 +133,7 @@ impl<'a> Value<'a> {
         entry: &MessageDescriptor,
         mut map: A,
     ) -> Result<(), A::Error> {
-        while let Some(key) = map.next_key::<String>()? {
+        while let Some(Name(key)) = map.next_key()? {
             let start = self.output.parsed.bytes.len();
             Value::of(&entry.map_entry_key_field(), self.output).visit_str(&key)?;
             map.next_value_seed(Value::of(&entry.map_entry_value_field(), self.output))?;
@@ -153,10 +163,10 @@ impl Output {
         mut map: A,
     ) -> Result<(), A::Error> {
         // The fields so far, in the order of their encodings.
-        let mut written: Vec<(FieldDescriptor, Range<usize>)> = Vec::new();
-        while let Some(name) = map.next_key::<String>()? {
+        let mut written: SmallVec<(FieldDescriptor, Range<usize>), 12> = SmallVec::new();
+        while let Some(Name(name)) = map.next_key()? {
             let Some(field) =
-                message.get_field_by_json_name(&name).or_else(|| message.get_field_by_name(&name))
+                message.get_field_by_name(&name).or_else(|| message.get_field_by_json_name(&name))
             else {
                 self.parsed.unknown.add(&name, message);
                 map.next_value::<IgnoredAny>()?;

@@ -71,12 +71,16 @@ impl fmt::Display for UnknownField {
 
 /// Returns whether a request for `path` is refused if it has unknown fields.
 pub fn is_strict(path: &str, headers: &HeaderMap) -> bool {
-    let prefers = |wanted: &str| {
-        let preferences = headers.get_all(PREFER).iter().filter_map(|value| value.to_str().ok());
-        let mut preferences = preferences.flat_map(|value| value.split([',', ';'])).map(str::trim);
-        preferences.any(|preference| preference.replace('"', "").eq_ignore_ascii_case(wanted))
-    };
-    prefers("handling=strict") || (path.starts_with("/v1/") && !prefers("handling=lenient"))
+    let mut is_strict = path.starts_with("/v1/");
+    let values = headers.get_all(PREFER).into_iter().filter_map(|value| value.to_str().ok());
+    for preference in values.flat_map(|value| value.split([',', ';'])) {
+        match preference.trim().replace('"', "").to_ascii_lowercase().as_str() {
+            "handling=strict" => return true,
+            "handling=lenient" => is_strict = false,
+            _ => {}
+        }
+    }
+    is_strict
 }
 
 /// Returns the value of [`UNKNOWN_FIELDS`], or `None` if all fields are known.
