@@ -24,7 +24,7 @@ export interface Limits {
 }
 
 /** An older member lacks the newest fields. */
-const HEADERS = { "content-type": "application/json", prefer: "handling=lenient" };
+const HEADERS = ["content-type", "application/json", "prefer", "handling=lenient"];
 
 export interface Exchange extends Limits {
   path: string;
@@ -68,7 +68,15 @@ export class Member {
   async send(exchange: Exchange): Promise<Reply> {
     const { path, giveUp, stops, stream } = exchange;
     throwIfStopped(stops);
-    const headers = Object.assign({ host: this.name }, exchange.headers, HEADERS);
+    // Node sends a list as it is, whereas it copies an object header by header.
+    const headers = [
+      "host",
+      this.name,
+      "content-length",
+      String(Buffer.byteLength(exchange.body)),
+      ...HEADERS,
+    ];
+    for (const [name, value] of Object.entries(exchange.headers)) headers.push(name, value);
     const request = http.request({ agent: this.#pool, method: "POST", path, headers });
     const stopwatch = new Stopwatch();
     const { promise: reply, resolve, reject } = Promise.withResolvers<Reply | undefined>();

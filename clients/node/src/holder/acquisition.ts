@@ -123,7 +123,7 @@ export class Acquisition {
     // A listener of another grant may ask before the session's loss has reached this one.
     if (!left) this.lose(describe(this.session.loss.reason));
 
-    const allowed = this.hasReturned ? Infinity : this.heldUntil - now();
+    const allowed = this.hasReturned || this.heldUntil === Infinity ? Infinity : this.heldUntil - now();
     if (allowed <= 0) this.lose("it was held for longer than holdAtMostMs");
     return this.loss.isSet ? 0 : Math.min(left, allowed);
   }

@@ -195,7 +195,7 @@ class Grants(Keys):
 
     async def _v1_locks_inspect(self, request: Message) -> Message:
         queue = self._locks.get(request["name"], _Queue())
-        summary = {"capacity": queue.holders[0].request["capacity"]} if queue.holders else {}
+        summary = {"capacity": queue.holders[0].request.get("capacity", 0)} if queue.holders else {}
         return {"lock": summary, "holders": _listed(queue.holders), "waiters": _listed(queue.waiting)}
 
     async def _v1_locks_check_token(self, request: Message) -> Message:

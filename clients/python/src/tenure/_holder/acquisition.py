@@ -153,7 +153,7 @@ class Acquisition(abc.ABC):
         """Seconds for which the grant may still be relied on."""
         # The deadline is read before the loss, as a renewal writes them in the opposite order.
         left = self.session.remaining
-        if left and (left := min(left, self.limit - _clock.now())) <= 0:
+        if left and self.limit < math.inf and (left := min(left, self.limit - _clock.now())) <= 0:
             self.loss.set(HELD_TOO_LONG)
         return 0.0 if self.loss.reason else left
 

@@ -92,9 +92,8 @@ class Lock(Holding[Locked]):
 
         permits = permits or (1 if of else 0)
         mode = "LOCK_MODE_PERMITS" if permits else "LOCK_MODE_SHARED" if shared else "LOCK_MODE_EXCLUSIVE"
-        self._specs = [
-            {"name": name, "mode": mode, "permits": permits, "capacity": of} for name in self.names
-        ]
+        counts = {"permits": permits, "capacity": of} if permits else {}
+        self._specs = [{"name": name, "mode": mode, **counts} for name in self.names]
         self._scopes = scopes
         self._wait = wait
         #: Set in the copy that a job acquires.
