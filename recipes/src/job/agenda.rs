@@ -113,6 +113,15 @@ impl Agenda {
         slot.filter(|_| self.stored.pause.is_none())
     }
 
+    /// Returns the oldest slot that has not started although its time has come. A paused job has only the
+    /// slot that would be due if it were resumed at `unix_ms`.
+    pub(super) fn unstarted_slot(&self, unix_ms: i64) -> Option<i64> {
+        match self.stored.pause {
+            Some(_) => self.latest_unsettled(unix_ms).filter(|_| self.is_due_from_before_pause(unix_ms)),
+            None => self.next_slot().filter(|slot| *slot <= unix_ms / 1_000),
+        }
+    }
+
     /// Returns the time from which [`Agenda::next_slot`] has not started in time.
     pub fn late_unix_ms(&self) -> Option<i64> {
         // An outside scheduler may delay its starts at random.

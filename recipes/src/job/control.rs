@@ -46,7 +46,7 @@ pub async fn status<P: Primitives>(
         runners: found.take().iter().map(decode).collect::<Result<_, _>>()?,
         served: stored.served,
         pause: stored.pause,
-        unstarted_slot: agenda.next_slot().filter(|slot| *slot <= unix_ms / 1_000),
+        unstarted_slot: agenda.unstarted_slot(unix_ms),
         overdue: agenda.is_ahead(unix_ms)
             || agenda.overdue_unix_ms().is_some_and(|overdue| overdue <= unix_ms),
         manual_run: stored.manual_run,

@@ -107,7 +107,7 @@ export class Actions {
       const first = document.querySelector(".action:not(.editor) :is(input, textarea, button)");
       first?.focus();
     };
-    return h("button", { type: "button", class: action.isDestructive && "destructive", "aria-expanded": String(isOpen), onclick }, action.label);
+    return h("button", { key: action.label, type: "button", class: action.isDestructive && "destructive", "aria-expanded": String(isOpen), onclick }, action.label);
   }
 
   /**
@@ -181,6 +181,7 @@ export class Actions {
       this.#redraw();
       const isUnchanged = this.#open === open && this.#current;
       if (!isUnchanged && open.task.mayHaveRun) throw new Error(`${CHANGED}, possibly through your earlier attempt.`);
+      if (this.#open !== open) throw new Error(`"${open.action.label}" was not done, because its form was closed first.`);
       requireUnchanged(isUnchanged);
       this.#outcome = { text: await open.action.run(attempt), isFailure: false };
     } catch (error) {

@@ -4,7 +4,7 @@ import { h } from "./dom.js";
 import { lacksQuorum } from "./health.js";
 import { state } from "./parts.js";
 import { currentReport } from "./problems.js";
-import { count, hex } from "./text.js";
+import { TIME_ZONE, count, hex } from "./text.js";
 
 /** @type {Record<string, string>} outlines on a grid of 16 by 16, by page */
 const ICONS = {
@@ -37,7 +37,7 @@ export function frame({ pages, current, health, isSilent, user, logout, search }
     const icon = h("svg", { viewBox: "0 0 16 16", "aria-hidden": "true" }, h("path", { d: ICONS[name] }));
     return h("a", { href: `#/${name}`, "aria-current": name === current && "page" }, icon, title);
   });
-  const source = health && [`Cluster ${hex(health.cluster)}`, `Tenure ${health.version} on ${health.asked?.name ?? "a removed member"}`];
+  const source = health && [`Cluster ${hex(health.cluster)}`, `Tenure ${health.version} on ${health.asked?.name ?? "a removed member"}`, `Times in ${TIME_ZONE}`];
   const condition = isSilent ? state("bad", "No connection") : health && clusterState(health);
   return [
     h("a", { class: "brand", href: "#/", "aria-hidden": "true", tabindex: -1 }, h("img", { src: "icon.svg", alt: "" }), "Tenure"),

@@ -1,6 +1,7 @@
 /** Formats numbers, times and names for people, as the command line does. */
 
 const TIME = new Intl.DateTimeFormat(undefined, { timeStyle: "medium", hourCycle: "h23" });
+export const TIME_ZONE = TIME.resolvedOptions().timeZone;
 const DATE_AND_TIME = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "medium", hourCycle: "h23" });
 
 /** Milliseconds by which the member's clock is ahead of this browser's. */

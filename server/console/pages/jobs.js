@@ -175,11 +175,24 @@ export function jobView(context, name, loaded) {
  * @param {any} job
  * @returns {Action[]}
  */
-function jobActions({ permissions }, { name, state: result, status: { version = "0", pause, manual_run, runner_count } }) {
+function jobActions({ permissions }, { name, state: result, status: { version = "0", schedule, pause, unstarted_slot, manual_run, runner_count } }) {
   const record = { key: encode(`${PREFIX}${name}`) };
   const isPermitted = permissions.allow("WRITE", below("lock", { name })) && permissions.allow("READ", record) && permissions.allow("WRITE", record);
   const isRunning = result === "RUNNING";
+  const mayRetry = schedule?.retries && (result === "FAILED" || result === "INTERRUPTED");
+  const resumed = unstarted_slot ? ["is due at once, for its slot of ", time(unstarted_slot * 1_000)] : `will run again at its next slot${mayRetry ? ", or earlier for a retry" : ""}`;
   return [
+    {
+      label: pause ? "Resume" : "Pause",
+      isPermitted,
+      seen: [version, pause && unstarted_slot],
+      says: pause ? [`${name} `, resumed, ". The slots of the pause are not made up for."] : `No slot of ${name} will start until it is resumed. A run in progress continues.`,
+      fields: pause ? [] : [REASON],
+      run: async ({ call, id, by, reason }) => {
+        await call("/v1/jobs/pause", { name, condition: { version, request_id: id }, paused: !pause, by, reason });
+        return `${name} was ${pause ? "resumed" : "paused"}.`;
+      },
+    },
     {
       label: "Trigger",
       isPermitted: isPermitted && Number(runner_count) > 0 && !manual_run,
@@ -188,17 +201,6 @@ function jobActions({ permissions }, { name, state: result, status: { version = 
       run: async ({ call, id }) => {
         await call("/v1/jobs/trigger", { name, condition: { version, request_id: id } });
         return `${name} was triggered.`;
-      },
-    },
-    {
-      label: pause ? "Resume" : "Pause",
-      isPermitted,
-      seen: version,
-      says: pause ? `${name} will run again at its next slot. The slots of the pause are not made up for.` : `No slot of ${name} will start until it is resumed. A run in progress continues.`,
-      fields: pause ? [] : [REASON],
-      run: async ({ call, id, by, reason }) => {
-        await call("/v1/jobs/pause", { name, condition: { version, request_id: id }, paused: !pause, by, reason });
-        return `${name} was ${pause ? "resumed" : "paused"}.`;
       },
     },
   ];

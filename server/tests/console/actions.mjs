@@ -85,6 +85,70 @@ testInTab("a job is triggered, paused and resumed", async ({ context, page, open
   assert.equal((await call("/v1/jobs/inspect", { name: "report" })).schedule.pause, undefined);
 });
 
+/** Declares a job without a runner, and pauses it once a slot is due. */
+async function pauseWithDueSlot(context, name) {
+  const statusOf = async () => (await call("/v1/jobs/inspect", { name })).schedule;
+  const runner = keepRunning(context, "job", "serve", name, "--cron", "* * * * * *", "--", "true");
+  await until(statusOf);
+  runner.kill("SIGKILL");
+  await until(async () => (await statusOf()).unstarted_slot && !(await statusOf()).runners);
+
+  // A due slot outlasts a change of the schedule. The lock keeps the new runner from starting it.
+  await call("/v1/locks/acquire", { locks: [{ name }], session_id: await openSession(), owner_id: "main" });
+  const yearly = keepRunning(context, "job", "serve", name, "--cron", "@yearly", "--", "true");
+  await until(async () => (await statusOf()).schedule.cron === "@yearly");
+  yearly.kill("SIGKILL");
+  return run("job", "pause", name);
+}
+
+testInTab("Resume says that a slot from before the pause is due at once", async ({ context, open, appears, press, form }) => {
+  assert.match(await pauseWithDueSlot(context, "late"), /the unstarted slot \S+ is due once the job is resumed/u);
+  await open("jobs/late");
+  await press("Resume");
+  assert.match(await form(), /late is due at once, for its slot of/u);
+  await appears("Not started");
+  assert.match(run("job", "resume", "late"), /the unstarted slot \S+ is due now/u);
+});
+
+testInTab("a button keeps its place and the focus when another one appears", async ({ context, page, open, button }) => {
+  const serve = () => keepRunning(context, "job", "serve", "steady", "--cron", "@yearly", "--", "true");
+  const first = serve();
+  await open("jobs/steady");
+  await button("Trigger").waitFor();
+  first.kill("SIGKILL");
+  await button("Trigger").waitFor({ state: "detached" });
+  await button("Pause").focus();
+  const { x } = await button("Pause").boundingBox();
+
+  serve();
+  await button("Trigger").waitFor();
+  assert.equal(await page.locator(":focus").innerText(), "Pause");
+  assert.equal((await button("Pause").boundingBox()).x, x);
+});
+
+testInTab("an action whose page is left before its request says why it was not done", async ({ context, page, open, press, submit, outcome }) => {
+  keepRunning(context, "job", "serve", "left", "--cron", "@yearly", "--", "true");
+  await open("jobs/left");
+  await press("Pause");
+  const { promise: hasLeft, resolve } = Promise.withResolvers();
+  await page.route("**/v1/jobs/inspect", (route) => hasLeft.then(() => route.fallback()));
+  await submit();
+  await page.getByRole("link", { name: "Locks", exact: true }).click();
+  await page.locator("form.action").waitFor({ state: "detached" });
+  resolve();
+  assert.equal(await outcome(), '"Pause" was not done, because its form was closed first.');
+  assert.equal((await call("/v1/jobs/inspect", { name: "left" })).schedule.pause, undefined);
+});
+
+testInTab(
+  "the pages name the time zone of their times",
+  async ({ open, appears }) => {
+    await open("jobs");
+    await appears("Times in America/Los_Angeles");
+  },
+  () => ({ timezoneId: "America/Los_Angeles" }),
+);
+
 testInTab("a transfer is followed for as long as it runs", async ({ page, open, press, submit, outcome }) => {
   await stand("slow", "old");
   const session = await stand("slow", "new");

@@ -791,7 +791,8 @@ type JobScheduleStatus struct {
 	Served bool `protobuf:"varint,7,opt,name=served,proto3" json:"served,omitempty"`
 	// Absent unless the job is paused.
 	Pause *JobPause `protobuf:"bytes,8,opt,name=pause,proto3" json:"pause,omitempty"`
-	// The oldest slot that has not started although its time has come.
+	// The oldest slot that has not started although its time has come. For a paused job, the slot from
+	// before the pause that would be due at once if the job were resumed.
 	UnstartedSlot *int64 `protobuf:"varint,9,opt,name=unstarted_slot,json=unstartedSlot,proto3,oneof" json:"unstarted_slot,omitempty"`
 	// A slot has been missed, and no later one has started.
 	Overdue   bool          `protobuf:"varint,10,opt,name=overdue,proto3" json:"overdue,omitempty"`

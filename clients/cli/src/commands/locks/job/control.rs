@@ -8,6 +8,7 @@ use tenure_proto::tenure::v1::job_run::State;
 use tenure_proto::tenure::v1::{
     InspectJobRequest, InspectJobResponse, JobCondition, JobRun, PauseJobRequest, TriggerJobRequest,
 };
+use tenure_recipes::job::format_time;
 
 use crate::commands::locks::lock::once::{NamedSlot, parse_slot};
 use crate::connection::Endpoints;
@@ -139,8 +140,12 @@ async fn set_paused(endpoints: &Endpoints, request: PauseJobRequest) -> Result<(
         client.admin().pause_job(request).await.map_err(explain_version)?.schedule.unwrap_or_default();
 
     let run = before.run.filter(|run| is_pausing && run.state() == State::Running);
-    let note =
+    let mut note =
         run.map(|run| format!("; the run in progress on {} continues", host(&run))).unwrap_or_default();
+    if let Some(slot) = status.unstarted_slot {
+        let when = if is_pausing { "once the job is resumed" } else { "now" };
+        note += &format!("; the unstarted slot {} is due {when}", format_time(slot));
+    }
     print_line(&format!("{}{note}", escape(&schedules::outlook(&status))))
 }
 
