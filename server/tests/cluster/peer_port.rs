@@ -1,6 +1,8 @@
 //! Tests that a process which is no member cannot use the peer port once authentication is enabled,
 //! while members still join, catch up and recover.
 
+use std::time::Duration;
+
 use futures::channel::mpsc;
 use serde_json::json;
 use tenure_data::entry::{Proposal, ProposalTrailer};
@@ -36,7 +38,13 @@ struct Stranger {
 
 impl Stranger {
     async fn connect(member: &Server) -> Stranger {
-        let channel = Endpoint::from_shared(member.launch.peer_url()).unwrap().connect().await.unwrap();
+        // The stranger pings like a member, because the peer port closes a silent connection.
+        let endpoint = Endpoint::from_shared(member.launch.peer_url())
+            .unwrap()
+            .http2_keep_alive_interval(Duration::from_millis(200))
+            .keep_alive_timeout(TIMEOUT)
+            .keep_alive_while_idle(true);
+        let channel = endpoint.connect().await.unwrap();
         let described = JoiningClient::new(channel.clone()).describe(DescribeRequest::default()).await;
         Stranger { channel, description: described.unwrap().into_inner() }
     }

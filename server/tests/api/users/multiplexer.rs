@@ -1,6 +1,7 @@
 //! Tests that calls on a multiplexer stream behave like unary ones, and the stream's own limits.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use prost::Message;
 use serde_json::json;
@@ -14,9 +15,11 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Status, Streaming};
 use tonic_types::StatusExt;
 
-use super::TIMEOUT;
 use super::audit::{Log, start_audited};
 use super::callers::{Change, User, basic_auth, enable_auth, start_server};
+
+/// A full stream takes a debug build several seconds of CPU time, which it shares with other tests.
+const TIMEOUT: Duration = Duration::from_mins(3);
 
 struct Calls {
     requests: mpsc::UnboundedSender<MultiplexedRequest>,
