@@ -21,6 +21,9 @@ const USER_DEFINED: [Number; 2] = [Number::USR1, Number::USR2];
 /// sent to all processes.
 pub const BURST: Duration = Duration::from_millis(500);
 
+/// Time that a cleanup gets after the first termination signal.
+const CLEANUP_GRACE: Duration = Duration::from_secs(3);
+
 /// Start of the latest burst. All listeners share it, so that the rest of a burst does not interrupt
 /// the cleanup that its first signal has started.
 static LATEST_BURST: Mutex<Option<Instant>> = Mutex::new(None);
@@ -125,6 +128,20 @@ pub async fn unless_signalled<T>(work: impl Future<Output = T>) -> Result<Result
         result = work => Ok(Ok(result)),
         signal = signals.next() => Ok(Err(signal)),
     }
+}
+
+/// Works like [`unless_signalled`] for a cleanup, which the process's first signal interrupts only after
+/// [`CLEANUP_GRACE`]. That signal asks for an orderly end, and the cleanup is part of it.
+pub async fn clean_up<T>(work: impl Future<Output = T>) -> Result<Result<T, Number>, Failure> {
+    let grace = if has_arrived() { Duration::ZERO } else { CLEANUP_GRACE };
+    let mut work = std::pin::pin!(work);
+    let signal = match unless_signalled(&mut work).await? {
+        Ok(result) => return Ok(Ok(result)),
+        Err(signal) => signal,
+    };
+    Ok(unless_signalled(tokio::time::timeout(grace, work))
+        .await?
+        .and_then(|result| result.map_err(|_| signal)))
 }
 
 /// Emulates the default action of termination signals, which the kernel skips for PID 1. Returns

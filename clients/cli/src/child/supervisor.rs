@@ -125,6 +125,7 @@ impl Supervise {
             started_at: now(),
             search_at: if self.await_deadline { now() + SEARCH_INTERVAL_MIN } else { Duration::MAX },
             asked: Asked::Nobody,
+            was_signalled: false,
             stop_limit: Duration::MAX,
             code: None,
             grant,
@@ -206,6 +207,8 @@ struct Supervisor {
     /// Time of the next search for processes that could not be killed.
     search_at: Duration,
     asked: Asked,
+    /// Whether a signal has asked the command to stop, so that it has not exited by itself.
+    was_signalled: bool,
     /// Time at which the stop timeout ends, or `Duration::MAX` if none is running.
     stop_limit: Duration,
     /// The command's exit code, or `None` while it runs.
@@ -310,6 +313,7 @@ impl Supervisor {
 
     /// Passes on a signal that asks the command to stop.
     fn forward_stop(&mut self, signal: Signal) {
+        self.was_signalled = true;
         self.limit_stop(Duration::MAX);
         self.forward_signal(signal);
 
@@ -418,7 +422,10 @@ impl Supervisor {
             let (action, advice) = match self.asked {
                 Asked::Nobody => {
                     self.control.send(&Report::Abandoned);
-                    ("stopping", "; a server must stay in the foreground")
+                    (
+                        "stopping",
+                        if self.was_signalled { "" } else { "; a server must stay in the foreground" },
+                    )
                 }
                 Asked::Group | Asked::All => ("waiting for", ""),
             };

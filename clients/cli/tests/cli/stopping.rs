@@ -198,6 +198,34 @@ fn repeated_signals_interrupt_the_release_only_after_half_a_second() {
 }
 
 #[test]
+fn first_signal_after_a_run_lets_its_result_be_recorded() {
+    let member = Single::start(&[]);
+    let script = Script::start(&member, "lock x --ttl 10m --once-per 1d", "trap 'exit 0' USR1; work");
+    member.server.signal(Signal::STOP);
+    kill_process(script.worker(), Signal::USR1).unwrap();
+    let threads = format!("/proc/{}/task", script.tenure.pid().as_raw_nonzero());
+    until("the supervisor has exited", || {
+        let children = |thread: fs::DirEntry| fs::read_to_string(thread.path().join("children"));
+        fs::read_dir(&threads).unwrap().flatten().flat_map(children).all(|list| list.is_empty())
+    });
+
+    let signalled = Instant::now();
+    script.tenure.signal(Signal::TERM);
+    member.server.signal(Signal::CONT);
+    let printed = script.expect_exit(0);
+    assert!(!printed.contains("cannot record") || signalled.elapsed() >= Duration::from_secs(3), "{printed}");
+}
+
+#[test]
+fn processes_that_outlive_a_signalled_command_are_not_taken_for_a_daemon() {
+    let member = Single::start(&[]);
+    let script = Script::start(&member, "lock x", "export -f work; setsid bash -c work & wait");
+    script.tenure.signal(Signal::TERM);
+    let printed = script.expect_exit(128 + 15);
+    assert!(printed.contains("stopping its background") && !printed.contains("foreground"), "{printed}");
+}
+
+#[test]
 fn timeout_kills_a_hung_command_with_its_background_processes() {
     for_each_subcommand(|member, subcommand| {
         let arguments = format!("{subcommand} --timeout 3s --stop-timeout 200ms --keep-background");

@@ -360,7 +360,7 @@ async fn finish_or_warn(
     call: impl Future<Output = Result<(), tenure_client::Error>>,
     consequence: &str,
 ) {
-    match signals::unless_signalled(call).await {
+    match signals::clean_up(call).await {
         Ok(Ok(Ok(()))) => {}
         Ok(Ok(Err(error))) => warn(&format!("{action} failed: {error}; {consequence}")),
         Ok(Err(signal)) => {

@@ -349,7 +349,7 @@ pub async fn record_result(started: &Started, result: &Result<u8, Failure>) {
         }
     };
 
-    let cause = match signals::unless_signalled(recording).await {
+    let cause = match signals::clean_up(recording).await {
         Ok(Ok(Ok(()))) => return,
         Ok(Ok(Err(error))) => error.to_string(),
         Ok(Err(signal)) => format!("received {}", signals::name(signal)),
