@@ -459,9 +459,13 @@ impl World {
                 ));
             }
             // The ends of sessions and the departures of instances are kept for minutes and days.
-            let leases = machine.leases().iter().filter(|(_, lease)| lease.ttl_s < LASTING_TTL_S).count();
-            if leases > 0 {
-                return Err(format!("member {} has {leases} leases", probe.member + 1));
+            if let Some((_, lease)) = machine.leases().iter().find(|(_, lease)| lease.ttl_s < LASTING_TTL_S) {
+                let keys: Vec<_> = lease.keys.iter().map(|key| String::from_utf8_lossy(key)).collect();
+                return Err(format!(
+                    "member {} has a lease of {} s with {keys:?}",
+                    probe.member + 1,
+                    lease.ttl_s
+                ));
             }
         }
 
