@@ -31,18 +31,21 @@ async fn run_slot(context: &Context, started: Started, work: Work) -> Result<(),
     started.release().await
 }
 
-/// Pauses and resumes the job until the faults have ended. A request may be refused, because an earlier
-/// one with a lost response has changed the version.
+/// Pauses and resumes the job until the faults have ended, and then resumes it, because only unused offers
+/// reveal a runner whose machine has vanished. A request may be refused, because an earlier one with a lost
+/// response has changed the version.
 pub async fn pause(context: Context) {
     let admin = context.client.admin();
-    while !context.is_calm() {
-        context.pause(4_000).await;
+    loop {
+        context.pause(if context.is_calm() { 200 } else { 4_000 }).await;
         let Ok(job) = admin.inspect_job(InspectJobRequest { name: SCHEDULED.into() }).await else { continue };
         let condition =
             job.schedule.map(|status| JobCondition { version: status.version, ..Default::default() });
-        let paused = context.one_in(4);
-        let _ = admin
-            .pause_job(PauseJobRequest { name: SCHEDULED.into(), condition, paused, ..Default::default() })
-            .await;
+        let is_last = context.is_calm();
+        let paused = context.one_in(4) && !is_last;
+        let request = PauseJobRequest { name: SCHEDULED.into(), condition, paused, ..Default::default() };
+        if admin.pause_job(request).await.is_ok() && is_last {
+            return;
+        }
     }
 }
