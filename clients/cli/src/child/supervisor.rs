@@ -207,7 +207,7 @@ struct Supervisor {
     /// Time of the next search for processes that could not be killed.
     search_at: Duration,
     asked: Asked,
-    /// Whether a signal has asked the command to stop, so that it has not exited by itself.
+    /// True once a stop signal was forwarded. Processes that outlive the command are then no daemon.
     was_signalled: bool,
     /// Time at which the stop timeout ends, or `Duration::MAX` if none is running.
     stop_limit: Duration,
