@@ -26,7 +26,7 @@ HERE = Path(__file__).resolve().parent
 POSTGRES = Path("/usr/lib/postgresql/15/bin")
 PATRONI = Path(sys.executable).parent
 STOP_SECONDS_MAX = 60
-START_SECONDS_MAX = 90
+START_SECONDS_MAX = 300
 
 
 class Failure(Exception):
