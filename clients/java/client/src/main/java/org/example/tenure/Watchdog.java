@@ -42,7 +42,9 @@ final class Watchdog {
   private static void start() {
     if (RUNNING.compareAndSet(false, true)) {
       try {
-        Threads.start(Watchdog::run);
+        // The time is read here, because the process may pause before the thread first runs.
+        double now = Clock.now();
+        Threads.start(() -> run(now));
       } catch (OutOfMemoryError e) {
         RUNNING.set(false);
         throw e;
@@ -61,8 +63,8 @@ final class Watchdog {
     return new Limit(Math.max(time, limit.time()), limit.cancellation());
   }
 
-  private static void run() {
-    double previous = Clock.now();
+  private static void run(double startedAt) {
+    double previous = startedAt;
     do {
       try {
         Limit.after(TICK).sleep();
