@@ -11,6 +11,7 @@ import java.util.Objects;
 import java.util.SequencedSet;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Semaphore;
 
 /** A client's registrations, and its one watch per resolved service. */
 final class Registry {
@@ -19,7 +20,14 @@ final class Registry {
 
   private static final double IDLE_SECONDS_MAX = 600;
 
+  /**
+   * Limits the watches that open their streams at one time. After an outage, a busy process could
+   * not finish all their handshakes within an attempt's time, and would repeat them without end.
+   */
+  static final int OPENINGS_MAX = 8;
+
   private final Cluster cluster;
+  private final Semaphore openings = new Semaphore(OPENINGS_MAX);
   private final Set<Registration> registrations = new HashSet<>();
   private final Map<String, ServiceWatch> watches = new HashMap<>();
 
@@ -87,7 +95,7 @@ final class Registry {
     ServiceWatch watch = watches.get(service);
     idle.remove(service);
     if (watch == null || !watch.resume()) {
-      watch = new ServiceWatch(cluster, service);
+      watch = new ServiceWatch(cluster, service, openings);
       watches.put(service, watch);
       Threads.start(watch::run);
     }

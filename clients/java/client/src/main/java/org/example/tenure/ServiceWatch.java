@@ -5,6 +5,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.TreeMap;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Semaphore;
 
 /** Follows the instances of a service that receive traffic. */
 final class ServiceWatch {
@@ -22,6 +23,7 @@ final class ServiceWatch {
 
   private final Cluster cluster;
   private final String service;
+  private final Semaphore openings;
   private final Limit firstWait;
   private final CompletableFuture<Boolean> firstState = new CompletableFuture<>();
   private volatile boolean isStopped;
@@ -30,10 +32,12 @@ final class ServiceWatch {
   // Only the watching thread uses these.
   private final Map<String, Instance> routable = new TreeMap<>();
   private final List<Json> snapshot = new ArrayList<>();
+  private boolean isOpening;
 
-  ServiceWatch(Cluster cluster, String service) {
+  ServiceWatch(Cluster cluster, String service, Semaphore openings) {
     this.cluster = cluster;
     this.service = service;
+    this.openings = openings;
     firstWait = Limit.after(cluster.timeout);
   }
 
@@ -88,15 +92,8 @@ final class ServiceWatch {
         life.notAfter(timeline.refilledAt).sleep();
       }
 
-      Json request =
-          Json.of("services", Json.of("service", service))
-              .with("selector", Json.of("routable", true));
       try {
-        cluster.send(
-            new Call("/v1/registry/watch", request)
-                .within(timeline)
-                .streaming(SILENCE_SECONDS_MAX, this::apply),
-            life.or(timeline::hasEnded));
+        follow(timeline, life.or(timeline::hasEnded));
       } catch (TenureException e) {
         // Only the first state can fail. Later, a refusal may pass like an outage.
         boolean isRefused = !cluster.isOutage(e) && !timeline.hasEnded();
@@ -111,7 +108,30 @@ final class ServiceWatch {
     }
   }
 
+  /** Opens a stream when it is this watch's turn, and applies its events until it ends. */
+  private void follow(Timeline timeline, Limit limit) {
+    Json request =
+        Json.of("services", Json.of("service", service))
+            .with("selector", Json.of("routable", true));
+    Call call = new Call("/v1/registry/watch", request).within(timeline);
+
+    isOpening = limit.await(openings::tryAcquire);
+    try {
+      cluster.send(call.streaming(SILENCE_SECONDS_MAX, this::apply), limit);
+    } finally {
+      endOpening();
+    }
+  }
+
+  private void endOpening() {
+    if (isOpening) {
+      isOpening = false;
+      openings.release();
+    }
+  }
+
   private void apply(Json event) {
+    endOpening();
     Json delta = event.object("delta");
     if (event.has("reset")) {
       snapshot.clear();

@@ -16,6 +16,7 @@ import java.nio.file.StandardCopyOption;
 import java.time.Duration;
 import java.util.List;
 import java.util.Map;
+import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.atomic.AtomicInteger;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.io.TempDir;
@@ -57,6 +58,28 @@ final class ConnectionsTest extends ClientTestBase {
     assertThrows(TenureException.class, () -> hasty.kv().put(name, new byte[8 << 20]));
     assertThrows(
         OutcomeUnknownException.class, () -> patient.lock(name).acquire(Duration.ofNanos(1)));
+  }
+
+  @Test
+  void watchesTakeTurnsToOpenTheirStreams() throws Exception {
+    FakeMember member = fixtures.own(new FakeMember());
+    Tenure client = fixtures.client(Tenure.builder(member.endpoint()));
+    var arrivals = new CopyOnWriteArrayList<Double>();
+    member.beforeReply =
+        () -> {
+          arrivals.add(Clock.now());
+          Limit.until(client.cluster::isClosed).sleep();
+        };
+
+    double began = Clock.now();
+    for (int i = 0; i <= Registry.OPENINGS_MAX; i++) {
+      String service = name + i;
+      var _ = Fixtures.background(() -> client.resolve(service));
+    }
+
+    // The last watch gets its turn only when the attempt of another one has timed out.
+    eventually(() -> arrivals.size() > Registry.OPENINGS_MAX);
+    assertTrue(arrivals.get(Registry.OPENINGS_MAX) - began >= Cluster.ATTEMPT_SECONDS);
   }
 
   @Test
